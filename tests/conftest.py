@@ -135,7 +135,20 @@ def _deselect_passed(config: pytest.Config, items: list[pytest.Item], report: Pa
     items[:] = kept
 
 
+def _mark_long_cases(items: list[pytest.Item]) -> None:
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("long_cases"):
+            function = item.nodeid.partition("[")[0]
+            if function in seen:
+                item.add_marker(pytest.mark.long)
+            seen.add(function)
+
+
+# This must run before pytest selects the tests by their markers.
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    _mark_long_cases(items)
     report = config.getoption("--skip-passed")
     if report is not None and report.exists():
         _deselect_passed(config, items, report)

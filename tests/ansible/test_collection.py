@@ -42,6 +42,7 @@ def test_argument_spec_describes_exactly_the_role_defaults(role: str) -> None:
             assert optional[name]["default"] == value
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("role", ROLES)
 def test_every_option_is_used_by_a_role_or_playbook(role: str) -> None:
     texts = [

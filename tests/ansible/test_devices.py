@@ -111,6 +111,7 @@ def test_device_with_a_problem_is_neither_moved_nor_revoked(
     assert not difference["move"] + difference["revoke"]
 
 
+@pytest.mark.long
 @given(st.sets(st.from_regex(r"d-(x{40})?[a2_-]{1,6}", fullmatch=True), min_size=2, max_size=8))
 @example({"d-pi", "d-pi-2", "d-pi--2", "d-pi-", f"d-{'x' * 45}a", f"d-{'x' * 45}b"})
 def test_hosts_never_share_an_id_however_often_they_are_replaced(first_ids: set[str]) -> None:

@@ -48,6 +48,7 @@ def test_innocent_name_passes(name: str) -> None:
     assert not filters["suggestion"](name, KNOWN)
 
 
+@pytest.mark.long
 def test_collections_own_names_and_those_in_the_guide_pass() -> None:
     texts = [path.read_text() for path in COLLECTION.rglob("*.yml")]
     guide = (COLLECTION.parent / "docs/how-to/ansible.md").read_text()

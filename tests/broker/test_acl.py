@@ -87,6 +87,7 @@ ONLY_OPEN = [
 ]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("user", "topic", "write", "read"), MATRIX)
 @pytest.mark.parametrize("inventory", [LISTED, OPEN], ids=["listed", "open"])
 def test_rendered_acl_matches_the_permission_matrix(
@@ -117,6 +118,7 @@ def guarded(
         yield running
 
 
+@pytest.mark.long
 async def test_both_brokers_enforce_the_permission_matrix(guarded: Running) -> None:
     """Test live delivery, retained delivery and publishing under one file.
 
@@ -156,6 +158,7 @@ async def test_both_brokers_enforce_the_permission_matrix(guarded: Running) -> N
     assert checks >= 25
 
 
+@pytest.mark.long_cases
 async def test_denied_publish_on_mqtt_311_is_acknowledged_but_not_delivered(guarded: Running) -> None:
     watcher = await guarded.client("g-north")
     await watcher.subscribe("ff1/demo/north/d/+/up/+")
@@ -168,6 +171,7 @@ async def test_denied_publish_on_mqtt_311_is_acknowledged_but_not_delivered(guar
     await device.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_will_on_a_denied_topic_is_not_delivered(guarded: Running) -> None:
     from fleetfed_testing.mqtt.packets import WillMessage
 

@@ -70,6 +70,7 @@ class Certificate:
         )
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["c-main", "g-north", "g-south", "d-1", "d-12", "alice", "alice@2"])
 def test_aws_policy_grants_the_same_permissions_as_the_acl(name: str) -> None:
     inventory = fleet()

@@ -34,6 +34,7 @@ def test_inventory_loads_sites_operators_and_members_from_toml(tmp_path: Path) -
     )
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("text", "message"),
     [

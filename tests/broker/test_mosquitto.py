@@ -50,6 +50,7 @@ def test_probe_returns_the_installed_mosquitto_version() -> None:
     assert probe_version() >= (2, 0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_mosquitto_process_starts_restarts_on_the_same_port_and_stops(authority: Authority) -> None:
     broker = MosquittoProcess(BrokerConfig(tls=authority.server_files()))

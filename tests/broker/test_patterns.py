@@ -123,6 +123,7 @@ async def test_both_brokers_enforce_exact_and_pattern_acls_equivalently(
     compare(await granted(render_acl(inventory, exact=True)), await granted(render_acl(inventory)))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("inventory", INVENTORIES)
 def test_pattern_acl_is_unchanged_by_adding_devices_to_the_large_site(inventory: Inventory) -> None:
     larger = replace(inventory, members={**inventory.members, **devices("north", 2000)})
@@ -145,6 +146,7 @@ def test_pattern_acl_grants_unknown_certificates_device_access_and_warns() -> No
     assert "device permissions at site north" in warning
 
 
+@pytest.mark.long
 def test_a_site_keeps_exact_blocks_where_patterns_would_not_help() -> None:
     small = replace(ONE_SITE, members=devices("north", MAX_SITE_DEVICES_WITH_USER_BLOCKS))
     one_of_many = replace(ONE_SITE, denied=tuple(devices("south", 3000)))
@@ -153,6 +155,7 @@ def test_a_site_keeps_exact_blocks_where_patterns_would_not_help() -> None:
         assert acl_warnings(inventory) == []
 
 
+@pytest.mark.long
 def test_second_large_site_keeps_exact_rules_and_produces_a_warning() -> None:
     members = {**WHOLE_FLEET.members, **devices("north", 5001), **devices("south", 5000)}
     inventory = replace(WHOLE_FLEET, members=members)

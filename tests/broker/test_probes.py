@@ -39,6 +39,7 @@ def other() -> str:
 # ---------------------------------------------------------------------------------------------- MQTT 3.1.1
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("version", [V3, V5])
 @pytest.mark.parametrize("qos", [0, 1])
 async def test_a_message_arrives_once_with_its_qos(
@@ -61,6 +62,7 @@ async def test_delivery_uses_the_lower_of_publish_and_subscription_qos(probed: R
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_retained_message_is_stored_replaced_and_cleared(
     probed: Running, topic: str, name: str, other: str
 ) -> None:
@@ -91,6 +93,7 @@ async def test_live_delivery_of_a_retained_message_clears_the_retain_flag(
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_client_without_subscriptions_receives_no_messages(
     probed: Running, topic: str, name: str, other: str
 ) -> None:
@@ -131,6 +134,7 @@ async def test_messages_are_queued_for_an_offline_persistent_session(
     await publisher.disconnect()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("version", [V3, V5])
 async def test_unacknowledged_messages_are_redelivered_after_reconnect(
     probed: Running, topic: str, name: str, other: str, version: int
@@ -169,6 +173,7 @@ async def test_the_will_is_sent_when_the_connection_breaks(probed: Running, topi
     await watcher.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_will_is_not_sent_after_a_clean_disconnect(probed: Running, topic: str, name: str, other: str) -> None:
     watcher = await probed.client(other)
     await watcher.subscribe(topic)
@@ -178,6 +183,7 @@ async def test_will_is_not_sent_after_a_clean_disconnect(probed: Running, topic:
     await watcher.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_session_takeover_closes_the_old_connection_and_sends_its_will(
     probed: Running, topic: str, name: str, other: str
 ) -> None:
@@ -215,6 +221,7 @@ async def test_wildcard_subscription_receives_thousands_of_retained_messages(
     await taker.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_overlapping_subscriptions_deliver_at_most_one_copy_each(probed: Running, topic: str, name: str) -> None:
     """MQTT 3.1.1 section 3.3.5: Mosquitto sends one copy in total, and since 2.1 one per subscription."""
     client = await probed.client(name)
@@ -225,6 +232,7 @@ async def test_overlapping_subscriptions_deliver_at_most_one_copy_each(probed: R
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_multi_level_wildcard_matches_the_parent_but_not_system_topics(
     probed: Running, topic: str, name: str
 ) -> None:
@@ -238,6 +246,7 @@ async def test_multi_level_wildcard_matches_the_parent_but_not_system_topics(
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_client_receives_no_messages_after_unsubscribing(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name)
     await client.subscribe(topic)
@@ -247,6 +256,7 @@ async def test_client_receives_no_messages_after_unsubscribing(probed: Running, 
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_clean_session_discards_previous_subscriptions(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name, clean=False)
     await client.subscribe(topic)
@@ -268,6 +278,7 @@ async def test_one_mebibyte_message_is_delivered_intact(probed: Running, topic: 
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("version", [V3, V5])
 async def test_a_packet_over_the_limit_ends_the_connection(
     probed: Running, topic: str, name: str, version: int
@@ -303,6 +314,7 @@ async def test_connack_reports_the_maximum_packet_size(probed: Running, name: st
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_session_persists_only_with_a_nonzero_expiry_interval(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name, version=V5, properties={Property.SESSION_EXPIRY: 60})
     await client.subscribe(topic)
@@ -320,6 +332,7 @@ async def test_session_persists_only_with_a_nonzero_expiry_interval(probed: Runn
     await client.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_message_above_the_client_maximum_packet_size_is_dropped(
     probed: Running, topic: str, name: str, other: str
 ) -> None:
@@ -333,6 +346,7 @@ async def test_message_above_the_client_maximum_packet_size_is_dropped(
     await publisher.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_receive_maximum_limits_inflight_messages(probed: Running, topic: str, name: str, other: str) -> None:
     client = await probed.client(name, version=V5, properties={Property.RECEIVE_MAXIMUM: 3})
     await client.subscribe(topic)
@@ -359,6 +373,7 @@ async def test_disconnect_with_will_reason_code_publishes_the_will(
     await watcher.disconnect()
 
 
+@pytest.mark.long_cases
 async def test_unsubscribing_an_unknown_filter_returns_no_subscription_existed(
     probed: Running, topic: str, name: str
 ) -> None:
@@ -370,6 +385,7 @@ async def test_unsubscribing_an_unknown_filter_returns_no_subscription_existed(
 # ---------------------------------------------------------------------------------------------- identity
 
 
+@pytest.mark.long_cases
 async def test_another_device_cannot_steal_a_session(probed: Running, topic: str, name: str, other: str) -> None:
     victim = await probed.client(name, clean=False)
     await victim.subscribe(topic)

@@ -99,6 +99,7 @@ def test_an_incomplete_response_is_reported_and_changes_no_file(site: Site) -> N
     assert not (site.state / "ca.pem").exists()
 
 
+@pytest.mark.long
 def test_a_new_hub_replaces_an_access_list_that_never_finishes_loading(site: Site) -> None:
     def replace_the_hub() -> bool:
         if site.loading() == b"stolen":
@@ -110,6 +111,7 @@ def test_a_new_hub_replaces_an_access_list_that_never_finishes_loading(site: Sit
     assert {name: (site.state / name).read_bytes() for name in site.files} == files_of(b"new")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("other_sites", "restarts"), [(b"_ north", True), (b"_ south", False)])
 def test_mosquitto_restarts_only_if_one_of_its_sites_gets_its_own_broker(
     site: Site, monkeypatch: pytest.MonkeyPatch, other_sites: bytes, restarts: bool
@@ -129,6 +131,7 @@ def test_mosquitto_restarts_only_if_one_of_its_sites_gets_its_own_broker(
     assert site.loading() == (b"replaced" if restarts else b"hub")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("lockouts", "starts"),
     [
@@ -165,6 +168,7 @@ def test_mosquitto_restarts_once_for_each_batch_of_lockouts(
     assert started == starts
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("before", "after", "restarts"),
     [

@@ -134,6 +134,7 @@ def test_saved_anchor_detects_an_unrecorded_truncation(settings: Path, capsys: p
     assert "move it away so that a new one can be saved" in " ".join(capsys.readouterr().err.split())
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize("signer", ["nobody", "operator", "coordinator's certificate"])
 def test_log_signed_by_another_key_is_rejected(

@@ -94,6 +94,7 @@ def test_options_settle_a_windows_export_and_the_results_are_not_read_again(log,
     assert (code, [line for line in again["assumptions"] if "alarms.csv" in line]) == (0, [])
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("healthy", "warns"), [("FALSCH", True), ("ok", False), ("", False)])
 def test_labels_without_a_normal_one_are_named_if_they_cover_the_log(log, capsys, monkeypatch, healthy, warns) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)

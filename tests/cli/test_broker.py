@@ -13,6 +13,7 @@ from fleetfed.broker.config import load_config
 from fleetfed.cli.app import run
 
 
+@pytest.mark.long
 def test_render_writes_the_config_files_for_each_broker(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -47,6 +48,7 @@ def test_render_writes_the_config_files_for_each_broker(
     assert (code, answer["error"]) == (2, "usage")
 
 
+@pytest.mark.long
 def test_prefixes_appear_in_the_acl_and_both_config_files(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

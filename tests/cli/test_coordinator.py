@@ -26,6 +26,7 @@ def test_init_writes_config_files_and_fails_when_repeated(keys: Path, capsys: py
     assert (code, answer["error"]) == (1, "failed")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("options", [(), ("--minimum-cohort", 3), ("--allow-plain",)])
 def test_default_config_uses_secure_rounds_allowed_by_initial_policy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], options: tuple[object, ...]

@@ -34,6 +34,7 @@ def while_it_waits(monkeypatch: pytest.MonkeyPatch, *steps: Step) -> None:
     monkeypatch.setattr(ControlClient, "watch", watch)
 
 
+@pytest.mark.long
 async def test_evaluate_waits_for_its_round_and_creates_no_version(
     shell: Shell, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.topics import Verb
 
 
+@pytest.mark.long
 async def test_a_quarantine_is_added_listed_and_lifted(shell: Shell) -> None:
     assert json.loads(await shell("fleet quarantine a --json"))["known"] is True
     assert "op quarantined by an operator" in await shell("fleet quarantine")

@@ -61,6 +61,7 @@ def test_init_here_checks_the_device_settings_before_it_touches_the_machine(
     assert problem in capsys.readouterr().err
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("validated", [False, True])
 def test_init_says_what_a_missing_validation_set_leaves_unprotected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], validated: bool
@@ -76,6 +77,7 @@ def test_init_with_the_detector_suggests_no_round(tmp_path: Path, capsys: pytest
     assert ("needs no rounds" in printed, "round start" in printed) == (True, False)
 
 
+@pytest.mark.long
 def test_device_invitation_says_how_to_name_data_or_sensors(hub: JoinedHub, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["invite", "device"]) == 0
     assert "--data PATH for training data, or --settings FILE for sensor topics" in capsys.readouterr().err
@@ -111,6 +113,7 @@ def test_invalid_commands_get_a_remedy_and_change_nothing(hub: JoinedHub) -> Non
     assert (hub.run("members"), hub.run("invite list")) == before
 
 
+@pytest.mark.long
 def test_site_with_its_own_broker_gets_its_devices_and_the_tier_below(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north --broker north.example:1234")
     hub.run("invite gateway --site ward --upstream north")
@@ -128,6 +131,7 @@ def test_site_with_its_own_broker_gets_its_devices_and_the_tier_below(hub: Joine
     assert "acme/north/" not in acl(hub)
 
 
+@pytest.mark.long
 def test_one_revoke_locks_a_device_and_a_gateway_out_while_the_coordinator_is_down(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite('--id d-1')} --dir d")
     hub.run("invite gateway --site north --broker north.example")
@@ -139,6 +143,7 @@ def test_one_revoke_locks_a_device_and_a_gateway_out_while_the_coordinator_is_do
     assert "ff1" not in acl(hub, "north")
 
 
+@pytest.mark.long
 def test_newer_invitation_replaces_a_gateways_identity_and_an_older_one_does_not(hub: JoinedHub) -> None:
     hub.run("invite gateway --site main --replace", 1)
     for file in ("main.invitation", "hub.invitation"):
@@ -211,10 +216,12 @@ def test_invitation_is_canceled_alone_or_revoked_with_its_devices_wherever_they_
     assert "needs the label" in hub.fails(f"revoke i-1{leaked['label'][3:-2]}zz --with-devices")
 
 
+@pytest.mark.long
 def test_line_of_a_device_is_short_enough_to_paste(hub: JoinedHub) -> None:
     assert len(hub.invite(f"--owner {'o' * 48} --id d-{'1' * 46}")) < 200
 
 
+@pytest.mark.long
 def test_device_pins_the_owners_latest_root_and_a_new_hub_gets_the_moves(hub: JoinedHub) -> None:
     hub.run("keys renew-metadata")
     hub.run(f"join {hub.invite('--id d-1')} --dir d")
@@ -226,6 +233,7 @@ def test_device_pins_the_owners_latest_root_and_a_new_hub_gets_the_moves(hub: Jo
     assert read_moves(Path("next/enroller/authority"))["d-1"].device.site == "north"
 
 
+@pytest.mark.long
 def test_device_that_the_hub_does_not_list_is_revoked_only_with_unlisted(hub: JoinedHub) -> None:
     assert "add --unlisted" in hub.fails("revoke d-lost")
     assert "neither a member" in hub.fails("revoke nobody --unlisted")
@@ -233,6 +241,7 @@ def test_device_that_the_hub_does_not_list_is_revoked_only_with_unlisted(hub: Jo
     assert hub.enroller.decisions.read().verifier.revocations.devices == ("d-lost",)
 
 
+@pytest.mark.long
 def test_second_replacement_of_the_hub_keeps_the_ports_and_names_the_live_identities(
     hub: JoinedHub, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -245,6 +254,7 @@ def test_second_replacement_of_the_hub_keeps_the_ports_and_names_the_live_identi
     assert f"https://localhost:{hub.enroller.settings.port}" in printed
 
 
+@pytest.mark.long
 def test_coordinator_joins_with_only_the_rotated_online_keys(hub: JoinedHub) -> None:
     hub.run("keys rotate timestamp")
     hub.run("keys rotate snapshot")
@@ -254,6 +264,7 @@ def test_coordinator_joins_with_only_the_rotated_online_keys(hub: JoinedHub) -> 
     assert {each.name for each in Path("cloud").rglob("trust/*.key")} == {"timestamp.2.key", "snapshot.3.key"}
 
 
+@pytest.mark.long
 def test_list_of_sites_follows_invitations_replacements_and_revocations(hub: JoinedHub) -> None:
     def listed(path: str = "keys/sites.bin") -> list[tuple[str, str, str]]:
         sites, _ = decode_message(SiteList, Path(path).read_bytes())
@@ -275,6 +286,7 @@ def test_gateway_cannot_be_placed_below_a_site_that_is_below_it(hub: JoinedHub) 
     assert not any(member.revoked for member in Keyring.load(Path("keys")).members)
 
 
+@pytest.mark.long
 def test_site_keeps_its_parent_if_it_is_invited_again_after_a_revocation(hub: JoinedHub) -> None:
     hub.run("invite gateway --site south --upstream main")
     hub.run("revoke g-south", 1)
@@ -283,6 +295,7 @@ def test_site_keeps_its_parent_if_it_is_invited_again_after_a_revocation(hub: Jo
     assert latest.upstream == "main"
 
 
+@pytest.mark.long
 def test_members_lists_the_device_ids_that_the_authority_has_invited_or_revoked(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite('--id d-1')} --dir one")
     hub.invite("--id d-2")
@@ -291,6 +304,7 @@ def test_members_lists_the_device_ids_that_the_authority_has_invited_or_revoked(
     assert hub.run("members")["device_ids"] == {"revoked": ["d-3"], "invited": ["d-1", "d-2"], "unused": ["d-2"]}
 
 
+@pytest.mark.long
 def test_revoked_device_is_listed_by_id_even_if_its_key_gave_it_that_id(hub: JoinedHub) -> None:
     (device,) = hub.run(f"join {hub.invite()} --dir one")["services"]
     hub.run(f"revoke {device['id']}", 1)

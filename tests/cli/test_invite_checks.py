@@ -34,6 +34,7 @@ def trusted_coordinators() -> list[str]:
     return [key.name for key in tuf.keys_of(targets, tuf.ROUNDS_ROLE).values()]
 
 
+@pytest.mark.long
 def test_gateway_is_not_replaced_under_an_invalid_or_taken_address(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north --broker 10.0.0.1")
     hub.run("invite gateway --site south --broker 10.0.0.2 --upstream north")
@@ -61,18 +62,21 @@ def test_unrelated_sites_may_share_a_local_address_with_a_warning(
     assert "the broker of north has the same address" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_address_of_a_revoked_broker_is_free(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north --broker box.example")
     hub.run("revoke g-north b-north", 1)
     assert hub.run("invite gateway --site south --broker box.example")["ids"] == ["b-south", "g-south"]
 
 
+@pytest.mark.long
 def test_gateway_is_not_replaced_if_its_successors_id_is_too_long(hub: JoinedHub) -> None:
     site = "s" * 46
     hub.run(f"invite gateway --site {site}")
     assert_rejected_without_change(hub, f"invite gateway --site {site} --replace --out next", "1 to 48 characters")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("successor", "line"),
     [
@@ -87,6 +91,7 @@ def test_server_is_not_replaced_if_its_successors_directory_exists(hub: JoinedHu
     assert_rejected_without_change(hub, line, "already exists")
 
 
+@pytest.mark.long
 def test_broker_of_a_revoked_gateway_is_revoked_only_with_replace(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north --broker north.example")
     hub.run("revoke g-north", 1)
@@ -94,6 +99,7 @@ def test_broker_of_a_revoked_gateway_is_revoked_only_with_replace(hub: JoinedHub
     assert hub.run("invite gateway --site north --out next --replace", 1)["ids"] == ["b-north-2", "g-north-2"]
 
 
+@pytest.mark.long
 def test_successor_gets_its_invitation_if_the_coordinator_rejects_the_list(
     hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,11 +120,13 @@ def test_hub_is_not_replaced_under_a_taken_address(hub: JoinedHub) -> None:
         assert_rejected_without_change(hub, f"invite hub {options} --out next", words)
 
 
+@pytest.mark.long
 def test_coordinator_is_not_replaced_with_a_model_that_the_policy_forbids(hub: JoinedHub, tmp_path: Path) -> None:
     line = f"invite coordinator --replace --model {describe(tmp_path)} --out next"
     assert_rejected_without_change(hub, line, "allow-model")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("lost", "words"),
     [("offline/targets-[12].key", "targets needs 1 more"), ("online/snapshot.key", "lacks the snapshot key")],
@@ -129,6 +137,7 @@ def test_coordinator_is_not_replaced_without_the_keys_for_its_successor(hub: Joi
     assert_rejected_without_change(hub, REPLACE_COORDINATOR, words)
 
 
+@pytest.mark.long
 def test_coordinator_is_not_replaced_while_a_new_root_waits_for_signatures(hub: JoinedHub) -> None:
     for path in OFFLINE.glob("root-*.key"):
         path.unlink()
@@ -136,6 +145,7 @@ def test_coordinator_is_not_replaced_while_a_new_root_waits_for_signatures(hub: 
     assert_rejected_without_change(hub, REPLACE_COORDINATOR, "root needs 2 more")
 
 
+@pytest.mark.long
 def test_passphrases_of_targets_keys_are_checked_first_and_asked_once(
     hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +159,7 @@ def test_passphrases_of_targets_keys_are_checked_first_and_asked_once(
     assert trusted_coordinators() == ["coordinator-2"]
 
 
+@pytest.mark.long
 def test_coordinator_is_replaced_in_two_steps_if_the_key_holders_sign_elsewhere(hub: JoinedHub) -> None:
     shutil.move(OFFLINE, "holders")
     assert hub.run("revoke coordinator", 1)["missing"]

@@ -70,6 +70,7 @@ def test_revoke_without_a_coordinator_prints_delivery_instructions(
     assert answer["members"][0]["revoked"] > 0
 
 
+@pytest.mark.long
 def test_revoke_saves_the_list_if_the_coordinator_is_unreachable(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -145,6 +145,7 @@ def contents(keys: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in keys.rglob("*") if path.is_file()}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "line", ["renew-metadata root", "renew-metadata targets", "rotate root", "policy set minimum_cohort=9"]
 )
@@ -174,6 +175,7 @@ def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:
     assert [run([*sign, f"{away}/{name}.key"]) for name in ("root-1", "targets-1", "targets-2")] == [1, 0, 0]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "line",
     [

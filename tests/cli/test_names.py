@@ -46,6 +46,7 @@ def files_with(text: bytes) -> list[Path]:
     return [path for path in Path("hub").rglob("*") if path.is_file() and text in path.read_bytes()]
 
 
+@pytest.mark.long
 def test_a_device_joins_with_its_host_name_unless_that_is_withheld(
     hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -59,11 +60,13 @@ def test_a_device_joins_with_its_host_name_unless_that_is_withheld(
     assert not files_with(b"bedroom")
 
 
+@pytest.mark.long
 def test_join_prints_the_name(hub: JoinedHub, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["join", hub.invite(), "--dir", "a", "--hardware", "till-17"]) == 0
     assert "Operators see this device as till-17." in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_a_renewal_neither_changes_a_name_nor_restores_a_deleted_one(hub: JoinedHub) -> None:
     device = join(hub, "a", "--hardware till-17")["id"]
     identity = Path("a/device/identity")
@@ -75,6 +78,7 @@ def test_a_renewal_neither_changes_a_name_nor_restores_a_deleted_one(hub: Joined
     assert not files_with(b"till-1")
 
 
+@pytest.mark.long
 def test_a_new_hub_learns_the_name_from_a_renewal(tmp_path: Path) -> None:
     fleet = EnrollmentHarness(tmp_path)
     config = EnrollmentConfig(url="https://hub", hardware="SN-1", name="till\x1b17")
@@ -101,6 +105,7 @@ def test_ids_win_and_an_ambiguous_name_changes_nothing(hub: JoinedHub) -> None:
     assert revoked(hub) == [impostor]
 
 
+@pytest.mark.long
 def test_a_viewer_gets_no_names(hub: JoinedHub) -> None:
     device = join(hub, "a", "--hardware till-17")["id"]
     hub.run("keys issue vera --role viewer")

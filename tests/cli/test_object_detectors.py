@@ -67,12 +67,14 @@ def test_export_reports_the_pictures_that_it_skips(capsys) -> None:
     assert re.search(r"(?s)Warning: .*label file.*Scoring 9 examples", capsys.readouterr().err)
 
 
+@pytest.mark.long
 def test_a_class_name_is_rejected_with_the_reason_why_the_label_file_was_ignored(capsys) -> None:
     write_files(Path(), pictures=1)
     Path("labels.txt").write_text("person\ncar")
     assert "has 2 names for 3 classes" in str(call(capsys, *CHECK))
 
 
+@pytest.mark.long
 def test_export_in_another_format_is_rejected(capsys) -> None:
     code, said = call(capsys, "model", "export", str(model().save(Path())), "--int8", "--data=.", "--out=new.tflite")
     assert code == exits.CONFIG

@@ -52,6 +52,7 @@ async def test_restore_of_a_live_backup_reports_the_replaced_database(
     assert (code, answer["version"], answer["replaced"]) == (0, 2, None)
 
 
+@pytest.mark.long
 def test_a_running_coordinator_reports_how_it_caught_up(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with running(config, steps=["adopted version 6"], paused="a backup was restored"):
         assert call(capsys, "coordinator", "catch-up", "-c", config)[1]["version"] == 6
@@ -63,6 +64,7 @@ def test_a_running_coordinator_reports_how_it_caught_up(config: Path, capsys: py
     ]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("options", "code", "words"),
     [

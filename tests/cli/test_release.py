@@ -39,12 +39,14 @@ async def test_list_shows_both_scores_and_the_decision_for_each_candidate(shell:
         assert part in listed
 
 
+@pytest.mark.long
 async def test_a_hold_is_shown_until_it_is_lifted(shell: Shell) -> None:
     assert "Automatic releases are paused" in await shell("release hold")
     assert "Automatic releases are paused" in await shell("release list")
     assert "paused" not in await shell("release hold --off")
 
 
+@pytest.mark.long
 async def test_a_canary_release_for_one_site_is_promoted_to_all(shell: Shell, world: World) -> None:
     assert "site north" in await shell("release promote 1 --site north")
     recipient = DeviceSummary(id="d-1", site="north", state=MemberState.READY, release=1)
@@ -53,6 +55,7 @@ async def test_a_canary_release_for_one_site_is_promoted_to_all(shell: Shell, wo
     assert (latest["version"], latest["fraction"], latest["sites"]) == (1, 1, [])
 
 
+@pytest.mark.long_cases
 @pytest.mark.usefixtures("shell")
 @pytest.mark.parametrize(("label", "warned"), [("class=pi5", False), ("class=ip5", True)])
 async def test_a_canary_release_for_no_device_causes_a_warning(

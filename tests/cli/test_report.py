@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from fleetfed_testing.command_line import Shell
 
 
@@ -15,12 +16,14 @@ async def test_the_report_has_a_table_for_each_group(shell: Shell) -> None:
     assert (shown.count("total 3"), "(coordinator)" in shown) == (3, True)
 
 
+@pytest.mark.long
 async def test_report_is_limited_to_the_selected_groups_and_rounds(shell: Shell) -> None:
     found = json.loads(await shell("report --by site --json"))
     assert found.keys() & {"rounds", "sites", "owners"} == {"sites"}
     assert (await shell("report --first 2")).startswith("no costs are recorded")
 
 
+@pytest.mark.long
 async def test_report_notes_missing_prices_and_usage_data(shell: Shell) -> None:
     shown = await shell("report --by round")
     assert "No prices are configured" in shown

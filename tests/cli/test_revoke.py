@@ -49,6 +49,7 @@ def test_check_names_what_the_command_then_revokes_and_changes_nothing(hub: Join
     }
 
 
+@pytest.mark.long
 def test_check_of_an_invitation_leaves_it_open(hub: JoinedHub, capsys: pytest.CaptureFixture[str]) -> None:
     label = hub.run("invite device")["label"]
     assert run(["revoke", label, "--check"]) == 0
@@ -68,6 +69,7 @@ def test_check_without_the_key_directory_locks_nothing_out(hub: JoinedHub) -> No
     assert "not enrolled" in hub.fails("revoke d-2 --check --keys elsewhere")
 
 
+@pytest.mark.long
 def test_gateway_with_members_is_revoked_and_the_stranded_ones_are_named(hub: JoinedHub) -> None:
     hub.run("invite gateway --site north")
     hub.run("invite gateway --site ward --upstream north")
@@ -89,6 +91,7 @@ def test_gateway_is_revoked_while_the_hub_is_down_with_a_warning_of_unnamed_devi
     assert not hub.run("revoke --unlisted d-lost g-main --check")["changed"]
 
 
+@pytest.mark.long
 def test_unlisted_revokes_every_serial_number_of_a_moved_device(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite('--id d-1')} --dir d")
     hub.run("invite gateway --site north")
@@ -102,6 +105,7 @@ def test_unlisted_revokes_every_serial_number_of_a_moved_device(hub: JoinedHub) 
     assert (listed.devices, set(listed.serials)) == (("d-1",), {move.device.serial, *move.former})
 
 
+@pytest.mark.long
 def test_mistakes_fail_with_and_without_check_before_anything_changes(hub: JoinedHub) -> None:
     label = hub.run("invite device")["label"]
     (own_serial,) = (row["serial"] for row in hub.run("members")["members"] if row["id"] == "operator")
@@ -127,6 +131,7 @@ def test_lost_trust_metadata_is_reported_before_anything_is_revoked(hub: JoinedH
     assert not revoked(hub)
 
 
+@pytest.mark.long
 def test_full_list_fails_a_revocation_and_a_move_before_anything_changes(
     hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

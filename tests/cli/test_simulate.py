@@ -14,6 +14,7 @@ from fleetfed.cli import app
 from fleetfed.sdk.models import as_run
 
 
+@pytest.mark.long
 def test_simulate_command_saves_the_model_whose_hash_it_reports(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -30,11 +31,13 @@ def test_simulate_command_warns_if_it_makes_a_trained_file_worse(tmp_path: Path)
         assert app.run(["simulate", str(model), "digits", "--rounds=1", "--set=learning_rate=3"]) == 0
 
 
+@pytest.mark.long
 def test_ending_of_an_untrained_model_begins_with_its_score(capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run(["simulate", "digits", "digits", "--rounds=1", "--set=max_steps=1"]) == 0
     assert "\n\nThe run ends with accuracy 0." in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_the_command_names_devices_after_their_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("attic", "bath"):
         np.savez(tmp_path / f"{name}.npz", x=X[:40], y=Y[:40])

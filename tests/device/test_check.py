@@ -112,6 +112,7 @@ def test_root_does_not_run_the_settings_of_another_account(
     assert "sudo -u '#4242'" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_check_validates_data_against_a_model_without_an_identity(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -116,6 +116,7 @@ def _append(text: str) -> Callable[[Path], None]:
     return change
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("change", "says"),
     [

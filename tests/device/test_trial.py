@@ -136,6 +136,7 @@ def test_dry_run_names_an_error_anywhere_in_its_job(
         jobs[job](subject)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("target", "says"),
     [

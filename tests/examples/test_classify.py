@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.serving.release import describe
@@ -16,6 +17,7 @@ from fleetfed.shared.model.interpreter import Model
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.long
 def test_the_example_classifies_with_the_released_model(tmp_path: Path) -> None:
     ready = zoo.load("digits", seed=1)
     (tmp_path / "file").write_bytes(ready.data)

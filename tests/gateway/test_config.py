@@ -82,6 +82,7 @@ FORBIDDEN = (
 )  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_gateway_imports_nothing_of_other_roles() -> None:
     """Test in a process of its own, since this one has imported everything already."""
     code = (

@@ -52,6 +52,7 @@ def test_uniformly_large_updates_are_not_outliers() -> None:
     assert not find_outlying_norms(site(a=40.0, b=70.0, c=90.0))
 
 
+@pytest.mark.long
 @given(st.lists(st.floats(0, 1e6), max_size=12))
 def test_at_most_half_of_the_updates_are_outliers(fills: list[float]) -> None:
     found = find_outlying_norms(site(**{f"d{number}": each for number, each in enumerate(fills)}))

@@ -28,6 +28,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 from tests.gateway.scripted_site import Peer, Site, assemble, receipt_of, site_on
 
 
+@pytest.mark.long
 async def test_gateway_completes_a_round_from_manifest_to_receipt(site: Site) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
@@ -116,6 +117,7 @@ async def test_missed_trust_metadata_is_fetched_again(
         await eventually(lambda: device.heard[gateway.site.broadcast(Broadcast.PLAN)])
 
 
+@pytest.mark.long
 async def test_gateway_that_is_added_to_the_upstream_acl_while_its_own_broker_starts_serves_the_model(
     mosquitto_broker: Callable[..., Any], embedded_broker: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -189,6 +191,7 @@ def ready_devices(coordinator: Peer, topic: str) -> int:
     return device_count(coordinator.last(topic)).ready if coordinator.heard[topic] else 0
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("kind", "settings"), [("embedded", {}), ("mosquitto", {}), ("mosquitto", {"durable": True})])
 async def test_upstream_broadcasts_are_relayed_after_a_site_broker_outage(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str, settings: dict[str, bool]
@@ -221,6 +224,7 @@ async def test_upstream_broadcasts_are_relayed_after_a_site_broker_outage(
         assert gateway.machine.context.awake > lost, "the devices' time to reconnect starts when the broker is back"
 
 
+@pytest.mark.long_cases
 async def test_revoked_gateway_reports_revocation_as_its_not_ready_reason(site: Site) -> None:
     gateway = site.gateway("g-north", "north")
     await site.start(gateway.run())
@@ -230,6 +234,7 @@ async def test_revoked_gateway_reports_revocation_as_its_not_ready_reason(site: 
     await eventually(lambda: "own certificate was revoked" in gateway.not_ready_reason())
 
 
+@pytest.mark.long
 async def test_two_gateway_tiers_produce_the_same_sum_as_one(site: Site) -> None:
     fleet = site.fleet
     coordinator = await site.coordinator()
@@ -253,6 +258,7 @@ async def test_two_gateway_tiers_produce_the_same_sum_as_one(site: Site) -> None
     await eventually(lambda: lower.machine.round is not None and lower.machine.round.state == "closed")
 
 
+@pytest.mark.long
 async def test_crashed_gateway_is_reported_lost_on_both_brokers(
     start_any_broker: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -284,6 +290,7 @@ def state(raw: bytes) -> MemberState:
     return codec.decode(Presence, raw, limit=65536).state
 
 
+@pytest.mark.long
 async def test_a_restart_in_mid_round_clears_orphans_and_finishes_the_round(site: Site) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
@@ -321,6 +328,7 @@ async def test_a_restart_in_mid_round_clears_orphans_and_finishes_the_round(site
             pass
 
 
+@pytest.mark.long_cases
 async def test_gateway_serves_its_site_during_an_upstream_outage_and_catches_up(
     start_any_broker: Callable[..., Any], tmp_path: Path
 ) -> None:
@@ -357,6 +365,7 @@ async def test_gateway_serves_its_site_during_an_upstream_outage_and_catches_up(
         assert codec.decode(Proposal, body, limit=len(body)).headers == (update.header.encode(),)
 
 
+@pytest.mark.long
 async def test_presence_and_device_count_are_republished_when_the_coordinator_starts(site: Site) -> None:
     """Some brokers do not deliver retained messages to wildcard subscriptions, so they are published again."""
     await site.device("d-0")

@@ -17,6 +17,7 @@ from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 from tests.gateway.scripted_site import site_on
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_ten_subscriptions_suffice_for_downloads_and_the_quarantine_list(
     managed_broker: ManagedBroker, tmp_path: Path
@@ -48,6 +49,7 @@ async def test_ten_subscriptions_suffice_for_downloads_and_the_quarantine_list(
     assert managed_broker.most_subscriptions["g-north"] == 10
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_restart_after_a_crash_mid_download_removes_the_stale_subscription(
     managed_broker: ManagedBroker, tmp_path: Path

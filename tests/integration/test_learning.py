@@ -64,11 +64,13 @@ def test_first_round_of_fine_tuning_is_resolved() -> None:
     assert fleet(task)[0] == pytest.approx(exact, rel=0.02)
 
 
+@pytest.mark.long
 def test_first_round_of_a_sketched_classifier_learns_as_much_as_fedavg() -> None:
     exact, task = control(task_of("wide_lanes", 1))
     assert fleet(task)[0] == pytest.approx(exact, abs=1)
 
 
+@pytest.mark.long
 def test_first_round_of_a_sketched_regression_does_not_raise_the_error() -> None:
     task = task_of("sketched", 1)
     assert fleet(task)[0] < task.score(task.first)
@@ -108,12 +110,14 @@ def test_default_reaches_in_few_rounds_what_fedavg_needs_twice_as_many_for() -> 
     assert result.needs > 2
 
 
+@pytest.mark.long
 def test_embedding_rows_that_no_device_trains_keep_their_values() -> None:
     task = task_of("unused_rows", 6)
     moved = load(fleet(task)[1].model)["0.kernel"] - task.first["0.kernel"]
     assert np.linalg.norm(moved[20:]) < 0.1 * np.linalg.norm(moved[:20])
 
 
+@pytest.mark.long
 def test_run_remembers_a_limit_of_its_early_rounds() -> None:
     run = fleet(task_of("regression", 15), policy={"largest_step": 0.03})[1]
     assert not any(row["limits"] for row in run.history[-5:])
@@ -137,6 +141,7 @@ def test_weight_cap_is_reported_only_if_it_changes_the_mean(name: str, cap: int,
     assert ("weight_cap" in str(fleet(task_of(name, 5), weight_cap=cap)[1].warnings)) == warns
 
 
+@pytest.mark.long
 def test_robust_rule_that_silences_the_only_device_with_a_class_is_reported() -> None:
     labels = {f"d{index}": {"site": f"s{index % 3}"} for index in range(20)}
     run = fleet(task_of("rare_20", 5), robust="median", device_labels=labels)[1]

@@ -52,6 +52,7 @@ def test_any_content_gives_short_printable_names_or_a_value_error(content) -> No
         assert all(name.isprintable() and 0 < len(name) <= 100 for name in parse_labels(content))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("files", "declared", "expected"),
     [
@@ -72,6 +73,7 @@ def test_import_takes_the_packed_label_file_only_if_it_is_clear_and_fits(files, 
     assert any("label file is ignored" in note for note in built.notes) != bool(expected)
 
 
+@pytest.mark.long
 def test_names_come_from_the_user_then_the_archive_then_a_nearby_file_and_never_for_a_new_head(tmp_path) -> None:
     nearby, file = tmp_path / "labels.txt", packed(classifier(), {"labels.txt": TEXT})
     nearby.write_text("x\ny\nz")
@@ -85,6 +87,7 @@ def test_class_names_show_that_an_output_without_a_softmax_holds_logits() -> Non
     assert imported(perceptron(5, 3), class_names=NAMES).card.classes == 3
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("method", [zipfile.ZIP_DEFLATED, zipfile.ZIP_BZIP2])
 def test_zip_bomb_is_rejected_without_unpacking_it(method) -> None:
     bomb = packed(b"", {"labels.txt": "a" * 20_000_000}, method)
@@ -142,6 +145,7 @@ def test_hostile_python_literal_is_a_value_error(value) -> None:
         packed_labels(packed(b"", {"temp_meta.txt": f"{{'names': {value}}}"}), 3)
 
 
+@pytest.mark.long
 @given(st.integers(2, len(LITERAL)), st.integers(0, 9), st.text("{}[]()'\":,\\-+.01jbx \n\x00é"))
 def test_mutated_python_literal_gives_printable_names_or_a_value_error(start, removed, inserted) -> None:
     file = packed(b"", {"temp_meta.txt": LITERAL[:start] + inserted + LITERAL[start + removed :]})

@@ -72,6 +72,7 @@ def test_every_alert_fires_on_its_trigger_series_and_not_on_healthy_data(tmp_pat
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.needs("promtool")
 def test_trust_expiry_alert_fires_60_days_ahead(tmp_path: Path) -> None:
     series = 'fleetfed_trust_expiry_timestamp_seconds{metadata="targets"}'
@@ -138,6 +139,7 @@ async def test_cut_uplink_fires_one_alert_for_that_site_also_after_a_restart_abo
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.needs("promtool")
 def test_alert_replay_fails_when_an_expected_alert_does_not_fire(tmp_path: Path) -> None:
     assert _replay(tmp_path, [("FleetfedRoundsWait", HEALTHY, 1)]).returncode != 0
@@ -179,6 +181,7 @@ def test_rule_acceleration_scales_only_durations() -> None:
     assert second == {"alert": "B", "expr": "b > 3600"}
 
 
+@pytest.mark.long
 @pytest.mark.needs("promtool")
 def test_original_and_accelerated_rules_pass_promtool_check(tmp_path: Path) -> None:
     faster = tmp_path / "faster.yml"

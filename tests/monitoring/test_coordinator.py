@@ -24,6 +24,7 @@ from fleetfed.shared.monitoring.server import MonitoringServer
 from fleetfed.shared.trust.certificates import Role
 
 
+@pytest.mark.long
 async def test_coordinator_serves_metrics_and_is_not_ready_without_its_broker(
     embedded_broker: Callable[..., Embedded],
     tmp_path: Path,

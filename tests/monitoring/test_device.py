@@ -101,6 +101,7 @@ async def world(
     await made.stop_gateway()
 
 
+@pytest.mark.long
 async def test_device_telemetry_reaches_the_gateway_and_health_tracks_the_connection(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -124,6 +125,7 @@ async def test_device_telemetry_reaches_the_gateway_and_health_tracks_the_connec
     assert (code, why.startswith("not healthy: not connected to the broker")) == (1, True)
 
 
+@pytest.mark.long
 async def test_device_with_a_stale_status_file_is_unhealthy(world: World, capsys: pytest.CaptureFixture[str]) -> None:
     path = world.directory / "state" / "status.json"
     path.parent.mkdir(exist_ok=True)

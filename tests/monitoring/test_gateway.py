@@ -95,6 +95,7 @@ async def world(
         await tasks[1]
 
 
+@pytest.mark.long
 async def test_device_telemetry_is_exported_in_gateway_metrics(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "_MAX_DEVICES_WITH_SERIES", 2)
     told = Telemetry(
@@ -130,6 +131,7 @@ async def test_device_telemetry_is_exported_in_gateway_metrics(world: World, mon
     assert seen.labeled("fleetfed_device_resident_memory_bytes", "device") == {"d-0", "d-1"}
 
 
+@pytest.mark.long
 async def test_lost_devices_and_malformed_messages_are_counted_as_failures(world: World) -> None:
     await world.presence("d-0", MemberState.READY)
     await world.presence("d-0", MemberState.LOST)
@@ -155,6 +157,7 @@ async def test_revoked_device_is_removed_from_gateway_metrics(world: World) -> N
     assert seen.labeled("fleetfed_device_resident_memory_bytes", "device") == {"d-1"}
 
 
+@pytest.mark.long
 async def test_rejection_log_line_includes_the_sender_and_reason(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -169,6 +172,7 @@ async def test_rejection_log_line_includes_the_sender_and_reason(
     assert "round" not in line
 
 
+@pytest.mark.long
 async def test_idle_gateway_exports_all_baseline_metrics(world: World) -> None:
     seen = await world.scrape()
     # Of a gateway without devices, trust metadata and TLS, that has rejected nothing.
@@ -184,6 +188,7 @@ async def test_idle_gateway_exports_all_baseline_metrics(world: World) -> None:
     assert seen.value("fleetfed_commits_rejected_total", reason="below_owners", failure="privacy") == 0
 
 
+@pytest.mark.long
 async def test_gateway_is_ready_only_while_connected_to_the_broker(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -58,6 +58,7 @@ async def check_service(broker: ManagedBroker, service: Gateway | Runtime) -> No
         await running
 
 
+@pytest.mark.long
 async def test_device_is_not_ready(broker: ManagedBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def reason() -> str:
         path = settings.state / "status.json"
@@ -79,12 +80,14 @@ async def test_device_is_not_ready(broker: ManagedBroker, tmp_path: Path, monkey
         await asyncio.to_thread(thread.join, PATIENCE)
 
 
+@pytest.mark.long
 async def test_gateway_is_not_ready(broker: ManagedBroker, tmp_path: Path) -> None:
     endpoint = Endpoint(host="127.0.0.1", port=broker.port, tls=False)
     settings = GatewayConfig(identity=tmp_path / "identity", state=tmp_path / "state", broker=endpoint)
     await check_service(broker, Gateway(settings, SignedFleet(now=unix_ms()).identity("g-1", Role.GATEWAY, "north")))
 
 
+@pytest.mark.long
 async def test_coordinator_is_not_ready(broker: ManagedBroker, tmp_path: Path) -> None:
     SignedFleet(predictable=True).identity("coordinator", Role.COORDINATOR, "_").save(tmp_path / "identity")
     save_online_keys(tmp_path / "identity")

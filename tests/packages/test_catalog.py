@@ -22,6 +22,7 @@ def test_library_package_has_a_version_for_its_locked_content_and_hashes_for_all
     assert all("--hash=sha256:" in line for line in lines)
 
 
+@pytest.mark.long
 def test_changed_content_without_a_new_version_stops_the_build(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog, "RECIPE", -1)
     with pytest.raises(SystemExit, match="make lock"):

@@ -69,6 +69,7 @@ def test_every_main_public_name_has_an_example() -> None:
     assert not missing
 
 
+@pytest.mark.long
 def test_no_example_is_skipped_or_stands_where_doctest_does_not_look() -> None:
     found = [example for test in examples().values() for example in test.examples]
     lines = [line for path in sources() for line in path.read_text().splitlines()]

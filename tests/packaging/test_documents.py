@@ -193,6 +193,7 @@ def test_the_topic_reference_lists_each_topic_once_with_its_retain_flag() -> Non
     assert sorted(_documented_topics()) == sorted(expected)
 
 
+@pytest.mark.long
 def test_generated_documentation_is_up_to_date() -> None:
     done = subprocess.run([sys.executable, ROOT / "docs" / "generate.py", "--check"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -41,6 +41,7 @@ def defining_file(clone: Path, module: str, function: str) -> Path | None:
     return None if done.returncode else Path(done.stdout.strip())
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("module", "function", "source"),
     [

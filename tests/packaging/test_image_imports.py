@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.long
 def test_fleet_client_imports_without_device_and_gateway_packages() -> None:
     hide = "sys.modules['fleetfed.device'] = sys.modules['fleetfed.gateway'] = None"
     code = f"import sys; {hide}; import fleetfed.sdk.fleet"

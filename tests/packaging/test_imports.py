@@ -8,6 +8,7 @@ import grimp
 import pytest
 
 
+@pytest.mark.long
 def test_package_has_no_import_cycles() -> None:
     """Imports under `TYPE_CHECKING` and inside functions count, too."""
     graph = grimp.build_graph("fleetfed", cache_dir=None)

@@ -40,6 +40,7 @@ def make(home: Path, pythons: dict[str, int], *arguments: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("pythons", "chosen"),
     [
@@ -56,6 +57,7 @@ def test_make_creates_the_environment_with_a_supported_python_if_there_is_one(
     assert f"{chosen} was asked to run -m venv .venv\n" in make(tmp_path, pythons, "demo")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("pythons", "arguments", "found"),
     [

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 TESTS = """
 import pytest
 from fleetfed_testing.programs import require
@@ -24,6 +26,7 @@ def test_installed(): pass
 """
 
 
+@pytest.mark.long
 def test_run_without_a_program_skips_its_tests_and_names_the_package(tmp_path: Path) -> None:
     (tmp_path / "test_some.py").write_text(TESTS)
     (tmp_path / "git").touch()

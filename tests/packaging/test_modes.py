@@ -16,6 +16,7 @@ BRANCH = re.compile(
 )
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("package", ["device", "gateway", "cloud_coordinator", "sdk", "cli"])
 def test_code_outside_the_modes_package_does_not_compare_the_mode(package: str) -> None:
     found = [

@@ -30,6 +30,7 @@ def test_table_has_a_row_for_every_suite():
     assert set(REACH) == SUITES
 
 
+@pytest.mark.long
 @pytest.mark.needs("git")
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="the source archive is not a repository")
 def test_table_knows_every_tracked_path_and_no_other():
@@ -57,6 +58,7 @@ def test_every_product_file_that_needs_a_framework_reaches_the_suite_that_has_it
     assert not [(path, suite) for path, suite in needs if suite not in suites_of(path)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("suite", TESTS)
 def test_suite_is_reached_by_its_tests_and_by_the_modules_that_they_are_named_after(suite):
     tests = reach.tests_of(suite)
@@ -65,6 +67,7 @@ def test_suite_is_reached_by_its_tests_and_by_the_modules_that_they_are_named_af
     assert not [path for path in tests | subjects if (ROOT / path).exists() and suite not in suites_of(path)]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("suite", TESTS)
 def test_table_has_the_test_modules_that_the_makefile_names(suite):
     (recipe,) = re.findall(rf"^{suite}: (?!export).*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)

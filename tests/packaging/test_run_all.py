@@ -49,6 +49,7 @@ def test_changes_include_commits_edits_untracked_files_and_both_names_of_a_renam
     assert not git(repository, "diff", "--cached")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("commit", ["missing", "README.md", "--cached", ""])
 @pytest.mark.usefixtures("repository")
 def test_unknown_commit_is_an_error(commit: str) -> None:
@@ -92,6 +93,7 @@ def table_of(repository):
     return {row.split()[0]: row.split()[4:] for row in rows}, last.partition(".")[0]
 
 
+@pytest.mark.long
 @pytest.mark.needs("make")
 def test_fix_after_a_green_run_repeats_only_its_suites_and_the_table_has_each_commit(repository):
     green = git(repository, "rev-parse", "--short", "HEAD").strip()
@@ -104,6 +106,7 @@ def test_fix_after_a_green_run_repeats_only_its_suites_and_the_table_has_each_co
     assert verdict == "PASSED"
 
 
+@pytest.mark.long
 @pytest.mark.needs("make")
 def test_suite_that_passed_on_uncommitted_files_is_repeated_only_if_a_later_change_reaches_it(repository):
     (repository / "mkdocs.yml").write_text("edited")
@@ -114,6 +117,7 @@ def test_suite_that_passed_on_uncommitted_files_is_repeated_only_if_a_later_chan
     assert table_of(repository)[1] == "PASSED"
 
 
+@pytest.mark.long
 @pytest.mark.needs("make")
 def test_table_fails_while_a_result_is_outdated(repository):
     suites_run_by()
@@ -123,6 +127,7 @@ def test_table_fails_while_a_result_is_outdated(repository):
     assert ([suite for suite, cells in rows.items() if "outdated:" in cells], verdict) == (["docs"], "FAILED")
 
 
+@pytest.mark.long
 @pytest.mark.needs("make")
 def test_failed_suite_is_repeated_even_if_no_change_reaches_it(repository):
     with (repository / "Makefile").open("a") as makefile:

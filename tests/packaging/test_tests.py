@@ -5,9 +5,12 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.long
 def test_every_test_file_mirrors_a_module_or_has_a_covers_docstring() -> None:
     lost = []
     for path in sorted((ROOT / "tests").rglob("test_*.py")):

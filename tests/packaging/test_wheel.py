@@ -51,6 +51,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     return zipfile.ZipFile(built)
 
 
+@pytest.mark.long
 def test_every_module_and_data_file_is_in_the_wheel_and_nothing_else(wheel: zipfile.ZipFile) -> None:
     tracked = run(require("git"), "ls-files", *PACKAGES, cwd=ROOT).split() if (ROOT / ".git").exists() else []
     held = {name for name in wheel.namelist() if ".dist-info/" not in name}
@@ -68,6 +69,7 @@ def test_the_wheel_links_to_the_repository_that_built_the_release(wheel: zipfile
     assert "Project-URL: Documentation, https://example.github.io/fleetfed/" in lines
 
 
+@pytest.mark.long
 def test_a_release_names_no_page_by_a_path_that_only_a_clone_has(wheel: zipfile.ZipFile) -> None:
     assert len(set(wheel.namelist())) == len(wheel.namelist())
     text = b"".join(wheel.read(name) for name in wheel.namelist() if name.endswith((".py", ".js", "METADATA"))).decode()
@@ -91,6 +93,7 @@ def test_the_source_archive_has_every_tracked_file_except_those_for_git_hosting(
     assert not [name for name in needed if not (source.parent / name).exists()]
 
 
+@pytest.mark.long
 def test_every_entry_point_runs_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
     wheel.extractall(tmp_path)
     for module, word in (
@@ -106,6 +109,7 @@ def test_every_entry_point_runs_from_the_wheel(wheel: zipfile.ZipFile, tmp_path:
         assert word in run(sys.executable, "-c", code, cwd=tmp_path)
 
 
+@pytest.mark.long
 def test_subpackages_are_not_imported_as_top_level_modules() -> None:
     code = "import fleetfed.cli, fleetfed.device.cli, sys; print([n for n in sys.modules])"
     names = run(sys.executable, "-P", "-c", code, cwd=ROOT)

@@ -27,6 +27,7 @@ class Recorder(Callback):
         self.calls.append(run)
 
 
+@pytest.mark.long
 def test_callbacks_get_the_settings_each_row_and_the_run() -> None:
     recorder = Recorder()
     found = run(5, epochs=2, callbacks=[dict.clear, recorder], stop=lambda row: row["round"] == 2)

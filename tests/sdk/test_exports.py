@@ -82,6 +82,7 @@ def test_guides_and_examples_import_only_public_names() -> None:
             assert {each.name for each in statement.names} <= set(sys.modules[statement.module].__all__), line
 
 
+@pytest.mark.long
 def test_a_name_whose_library_is_missing_names_the_extra() -> None:
     code = "import sys, fleetfed; sys.modules['sqlalchemy'] = None; help(fleetfed); fleetfed.simulate"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)

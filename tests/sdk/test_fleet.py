@@ -153,6 +153,7 @@ async def test_run_continues_after_an_outage_and_reports_it_once(client: Trainin
     assert [line.split()[:2] for line in shown[1:]] == [["round", "1"], ["round", "2"]]
 
 
+@pytest.mark.long
 async def test_stop_pauses_after_the_open_round(client: TrainingClient) -> None:
     history = await _follow(client, {"rounds": 10}, lambda _: True, lambda _: None)
     assert [row["round"] for row in history] == [1, 2]

@@ -25,6 +25,7 @@ def simulate(model, data, **options) -> Run:
     return fleetfed.simulate(model, data, 1, workers=1, progress=False, **options)
 
 
+@pytest.mark.long
 def test_simulation_names_the_device_and_the_correction_unless_that_is_allowed() -> None:
     data = {"good": (X, Y), "bad": (X, SWAPPED)}
     with pytest.raises(ConfigError, match=r"on device bad, .*labels 1 and 3 are swapped.*allow_low_score"):
@@ -38,6 +39,7 @@ def test_continued_run_is_checked_too() -> None:
         simulate(run, [(X, Y), (X * 100, Y)])
 
 
+@pytest.mark.long
 def test_regression_is_checked_except_on_a_device_with_trusted_data(tmp_path) -> None:
     x, y = regression_examples()
     np.savez(tmp_path / "small.npz", x=x / 100, y=y)

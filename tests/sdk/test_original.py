@@ -57,6 +57,7 @@ def scores(run: Run) -> tuple[float, float]:
     return pair["original"], pair["result"]
 
 
+@pytest.mark.long
 def test_simulation_ends_with_the_scores_of_both_files_that_applications_run(original, capsys) -> None:
     run = fleetfed.simulate(original, DEVICES, 2, epochs=4, validation=VALIDATION)
     before = accuracy(DIGITS_INT8.read_bytes(), *VALIDATION)
@@ -68,6 +69,7 @@ def test_simulation_ends_with_the_scores_of_both_files_that_applications_run(ori
     assert line == f"  accuracy: original {before:.4f}, result {after:.4f}"
 
 
+@pytest.mark.long
 def test_without_a_validation_set_both_are_scored_on_the_held_out_examples(original) -> None:
     run = fleetfed.simulate(original, DEVICES, 1, epochs=4, progress=False)
     parts = [dataset.load(DataConfig(), run.card, arrays=arrays) for arrays in DEVICES]
@@ -77,6 +79,7 @@ def test_without_a_validation_set_both_are_scored_on_the_held_out_examples(origi
     assert scores(run) == pytest.approx((accuracy(DIGITS_INT8.read_bytes(), x, y), accuracy(run.to_tflite(), x, y)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["original", "without_file"])
 def test_continued_and_resumed_runs_keep_their_original(kind, request, tmp_path, capsys) -> None:
     start = request.getfixturevalue(kind)
@@ -90,12 +93,14 @@ def test_continued_and_resumed_runs_keep_their_original(kind, request, tmp_path,
         assert f"original {before:.4f}" in capsys.readouterr().out.splitlines()[-2]
 
 
+@pytest.mark.long
 def test_saved_version_of_an_imported_model_is_not_taken_for_the_original(original, tmp_path) -> None:
     first = fleetfed.simulate(original, DEVICES, 1, epochs=4, validation=VALIDATION)
     second = fleetfed.simulate(first.save(tmp_path / "later.tflite"), DEVICES, 1, validation=VALIDATION)
     assert scores(second)[0] == scores(first)[0] != scores(first)[1]
 
 
+@pytest.mark.long
 def test_run_that_lost_its_original_says_so(without_file) -> None:
     later = replace(fleetfed.simulate(without_file, DEVICES, 1), first_model=b"")
     (line,) = compared(fleetfed.simulate(later, DEVICES, 1)).lines()
@@ -117,6 +122,7 @@ def test_release_that_is_the_original_is_not_called_a_tie(original) -> None:
     assert compare_with_original(model, model, "version 1", data).lines()[0].startswith("The result is still the orig")
 
 
+@pytest.mark.long
 def test_untrained_model_ends_with_its_last_round(capsys) -> None:
     fleetfed.simulate("digits", DEVICES, 1)
     assert capsys.readouterr().out.splitlines()[-1].startswith("round   1")
@@ -142,6 +148,7 @@ def test_ending_begins_with_its_verdict_and_doubts_the_units_only_after_a_gain(r
     assert ("check the data's units" in lines[-1]) == ("better" in verdict)
 
 
+@pytest.mark.long
 def test_command_gives_the_scores_and_the_missing_classes_once(original, tmp_path, capsys) -> None:
     np.savez(tmp_path / "data.npz", x=X[Y < 8], y=Y[Y < 8])
     words = ["simulate", str(original.save(tmp_path / "m.tflite")), str(tmp_path / "data.npz"), "--devices=2"]
@@ -184,6 +191,7 @@ def test_each_output_is_scored_on_its_own_before_and_after_training(tmp_path, ca
     assert {pair["output"]: pair["original"] for pair in pairs} == pytest.approx(offsets, rel=1e-3)
 
 
+@pytest.mark.long
 def test_autoencoder_is_scored_against_its_input_and_a_high_error_only_informs(tmp_path, capsys) -> None:
     built = imported(perceptron(6, 3, 6))
     model = Run(model=built.data, card=replace(built.card, arrived_trained=True))
@@ -225,6 +233,7 @@ def test_quickstart_and_its_report_end_with_the_original_also_after_resuming(tmp
     assert versions[0] < versions[1]
 
 
+@pytest.mark.long
 def test_balanced_accuracy_is_the_mean_recall_of_the_classes(original) -> None:
     x, y = VALIDATION
     is_right = run_as_application(DIGITS_INT8.read_bytes(), x).argmax(axis=1) == y
@@ -233,6 +242,7 @@ def test_balanced_accuracy_is_the_mean_recall_of_the_classes(original) -> None:
     assert (pair["metric"], pair["original"]) == ("balanced_accuracy", pytest.approx(expected))
 
 
+@pytest.mark.long
 def test_ending_warns_if_the_original_is_wrong_on_nearly_all_examples(original) -> None:
     x, y = VALIDATION
     is_wrong = run_as_application(DIGITS_INT8.read_bytes(), x).argmax(axis=1) != y
@@ -240,6 +250,7 @@ def test_ending_warns_if_the_original_is_wrong_on_nearly_all_examples(original) 
     assert "only its mistakes were labeled" in compared(run).lines()[-1]
 
 
+@pytest.mark.long
 def test_simulation_leaves_out_a_device_with_a_single_example_and_names_it(original) -> None:
     x, y = VALIDATION
     with pytest.warns(UserWarning, match="such as tiny, cannot take part"):

@@ -29,17 +29,20 @@ def test_inferred_range_stops_the_preview_if_another_is_clearly_better(tmp_path)
         previewed(tmp_path, [0, 1, 2, 3], quantized_from=-1).check(allow_low_score=False)
 
 
+@pytest.mark.long
 def test_stated_range_gets_only_a_warning(tmp_path) -> None:
     seen = previewed(tmp_path, [0, 1, 2, 3], quantized_from=-1, input_range=(-1, 1))
     assert not seen.stop_reason
     assert "but 1.00 with 0 to 1" in seen.warnings[0]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("labels", [[0, 1, 2, 3], [0, 0, 0, 0]], ids=["four classes", "one class"])
 def test_right_range_is_not_doubted_even_if_a_constant_answer_is_more_often_right(tmp_path, labels) -> None:
     assert "may be wrong" not in str(previewed(tmp_path, labels, quantized_from=-1, input_range=(0, 1)))
 
 
+@pytest.mark.long
 def test_range_that_the_quantized_input_cannot_hold_is_not_suggested(tmp_path) -> None:
     # These labels are the answers for x - 128.
     assert "may be wrong" not in str(previewed(tmp_path, [0, 0, 3, 3], quantized_from=0))

@@ -22,6 +22,7 @@ def model(**options) -> Run:
     return Run(model=built.data, card=built.card)
 
 
+@pytest.mark.long
 def test_simulation_shows_resizing_range_classes_and_the_first_score(cameras, capsys) -> None:
     fleetfed.simulate(model(class_names=NAMES), cameras, 1)
     before, _ = capsys.readouterr().out.split("round   1")
@@ -35,6 +36,7 @@ def test_only_an_untrained_head_takes_its_class_order_from_the_alphabet(cameras)
     assert fleetfed.simulate(model(classes=10), cameras, 1).card.class_names == tuple(sorted(NAMES))
 
 
+@pytest.mark.long
 def test_trained_head_near_chance_stops_a_simulation_unless_that_is_allowed(cameras) -> None:
     wrong = model(class_names=sorted(NAMES))
     with pytest.raises(ConfigError, match=r"near chance.*pixel range.*class order.*allow_low_score"):
@@ -42,6 +44,7 @@ def test_trained_head_near_chance_stops_a_simulation_unless_that_is_allowed(came
     assert fleetfed.simulate(wrong, cameras, 1, allow_low_score=True).history
 
 
+@pytest.mark.long
 def test_stop_names_labeled_mistakes_only_if_the_model_is_wrong_on_nearly_all_examples() -> None:
     original, (x, y) = model(), digit_pictures(600, 900, shift=1)
     is_right = original.predict(x).argmax(axis=1) == y
@@ -53,6 +56,7 @@ def test_stop_names_labeled_mistakes_only_if_the_model_is_wrong_on_nearly_all_ex
     assert "mistakes were labeled" not in str(caught.value)
 
 
+@pytest.mark.long
 def test_constant_answer_is_near_chance_even_if_half_of_the_data_has_that_class() -> None:
     dark, (x, y) = model(input_range=(0, 0.001)), digit_pictures(0, 200)
     answer = dark.predict(x[:1]).argmax()
@@ -72,6 +76,7 @@ def test_command_stops_before_training_with_a_wrong_range(command, cameras, tmp_
     assert not (tmp_path / "fleet").exists()
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:the last version is worse")
 def test_examples_of_an_added_class_do_not_count_as_a_low_score(capsys) -> None:
     x, y = digit_pictures(0, 100)
@@ -80,6 +85,7 @@ def test_examples_of_an_added_class_do_not_count_as_a_low_score(capsys) -> None:
     assert "100.0% on 20 of your examples" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_data_that_lacks_classes_gives_a_warning() -> None:
     x, y = digit_pictures(0, 80)
     with pytest.warns(UserWarning, match=r"lacks 2 of the model's classes \(eight = 8, nine = 9\).*--rehearse"):

@@ -36,6 +36,7 @@ def test_need_to_standardize_depends_on_values_and_input_scaling(value, scaling,
     assert (required_statistics(card, devices) is not None) == expected
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("mean", "bias", "expected"), [(1013, 0, True), (1013, 1013, False), (1013, 3, False), (1, 0, False)]
 )
@@ -49,6 +50,7 @@ def test_large_targets_are_scaled_only_if_the_output_layer_is_untrained(mean, bi
     assert (found and (found.mean.size, *found.target_mean)) == ((0, mean) if expected else None)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("offset", "expected"), [(0, False), (1000, True)])
 def test_regression_with_a_zero_bias_keeps_raw_values_if_it_beats_the_mean(offset, expected):
     built = imported(perceptron(3, 1), objective="regression")

@@ -92,6 +92,7 @@ def test_data_describe_applies_target_and_ignore_options(tmp_path: Path) -> None
     assert "normal for regression" in CliRunner().invoke(cli, [*arguments, "--ignore", "time"]).output
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("code", [65535, -127, 1e30])
 @pytest.mark.parametrize("rows", [40, 2000])
 def test_one_outlier_distorts_neither_inputs_nor_targets(rows: int, code: float) -> None:

@@ -27,6 +27,7 @@ def test_scheme_with_sketch_uses_the_sketched_dimension() -> None:
     assert derive_scheme(plan(), SIZES).sketch(delta) is delta
 
 
+@pytest.mark.long
 def test_a_sketch_keeps_each_tensors_rms_and_its_lift_is_unbiased() -> None:
     delta = np.random.default_rng(1).normal(1, 1, 57)
     schemes = [derive_scheme(plan(sketch=SKETCH, model_sha256=seed.to_bytes(32)), SIZES) for seed in range(1000)]

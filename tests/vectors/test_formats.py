@@ -21,6 +21,7 @@ formats = importlib.util.module_from_spec(_SPEC)
 _SPEC.loader.exec_module(formats)
 
 
+@pytest.mark.long
 def test_formats_match_the_recorded_snapshot_for_this_version() -> None:
     found = formats.describe()
     assert not set(found) ^ set(formats.RECORD.read_text().splitlines()), "run `make generated`"

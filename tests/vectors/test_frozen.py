@@ -56,6 +56,7 @@ def test_make_fixtures_adds_a_new_release_and_touches_no_other(releases, tmp_pat
     assert not catalog.differences(releases)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("damage", "named"),
     [

@@ -55,6 +55,7 @@ def test_released_messages_verify_and_encode_to_the_same_bytes(release: str) -> 
             assert codec.encode(codec.decode(type(example), body, limit=len(body))) == body, name
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("source", ["state", "backup"])
 async def test_released_coordinator_keeps_history_audit_log_and_privacy_account(
     tmp_path: Path, facts: dict[str, Any], source: str
@@ -81,6 +82,7 @@ async def test_released_coordinator_keeps_history_audit_log_and_privacy_account(
     assert [entry.what for entry in log.entries[:3]] == ["log.begin", "round.start", "round.start"]
 
 
+@pytest.mark.long_cases
 async def test_released_gateway_resumes_its_secure_round(tmp_path: Path, facts: dict[str, Any]) -> None:
     settings = config.load(GatewayConfig, tmp_path / "g-north" / "gateway.toml")
     check_format(settings.state, replaceable=None)
@@ -91,6 +93,7 @@ async def test_released_gateway_resumes_its_secure_round(tmp_path: Path, facts: 
     assert gateway.status()["model_sha256"] == facts["sha256"]
 
 
+@pytest.mark.long_cases
 def test_released_device_keeps_model_trust_answer_and_ledger(tmp_path: Path, facts: dict[str, Any]) -> None:
     settings = device_config.load(tmp_path / "d-01" / "device.toml")
     identity = Identity.load(settings.identity)
@@ -108,6 +111,7 @@ def test_released_device_keeps_model_trust_answer_and_ledger(tmp_path: Path, fac
     assert (list(ledger["rounds"].values()), ledger["most"], ledger["last_plan"]) == ([2], 9, answer.plan.hex())
 
 
+@pytest.mark.long_cases
 @pytest.mark.usefixtures("facts")
 def test_released_keys_invitation_and_hub_registry_are_readable(tmp_path: Path) -> None:
     assert "d-01" in {each.id for each in Keyring.load(tmp_path / "keys").members}

@@ -106,6 +106,7 @@ def optimizers(settings, tables):
     return found
 
 
+@pytest.mark.long_cases
 @each_stored(*FLEETS)
 def test_every_document_version_and_round_of_the_coordinator_decodes(tmp_path, facts):
     for name, (settings, tables) in databases(tmp_path).items():
@@ -129,6 +130,7 @@ def test_every_document_version_and_round_of_the_coordinator_decodes(tmp_path, f
         assert (bool(log.entries), log.problem) == (True, "")
 
 
+@pytest.mark.long_cases
 @each_stored("tiers", "postgresql")
 def test_tiers_have_all_kinds_of_documents_with_their_content(tmp_path, facts):
     settings, tables = databases(tmp_path)[""]
@@ -148,6 +150,7 @@ def test_tiers_have_all_kinds_of_documents_with_their_content(tmp_path, facts):
         documents.decode({"later": b""}, None, 0)
 
 
+@pytest.mark.long_cases
 @each_stored("tiers", "postgresql")
 def test_server_optimizers_continue_with_their_momentum(tmp_path):
     tasks = databases(tmp_path)
@@ -163,6 +166,7 @@ def test_server_optimizers_continue_with_their_momentum(tmp_path):
         assert (name, max(differences) > 0) == (expected, True)
 
 
+@pytest.mark.long
 @each_stored("tiers", "postgresql")
 def test_backup_restores_every_task(tmp_path, facts):
     stored = databases(tmp_path)
@@ -179,6 +183,7 @@ def test_backup_restores_every_task(tmp_path, facts):
         assert optimizers(task, tables) or name == "third"
 
 
+@pytest.mark.long
 @each_stored("deployed", "unrehearsed")
 def test_import_carries_its_original_and_gets_momentum_only_if_it_rehearses(fixture, tmp_path):
     card = ModelCard.decode((tmp_path / "built/digits_int8.card").read_bytes())
@@ -188,6 +193,7 @@ def test_import_carries_its_original_and_gets_momentum_only_if_it_rehearses(fixt
     assert choice.name == ("fedavg" if fixture.endswith("unrehearsed") else "nesterov")
 
 
+@pytest.mark.long_cases
 @each_stored(*FLEETS)
 def test_labels_readings_ledgers_revocations_and_the_hub_have_the_recorded_content(fixture, tmp_path, facts):
     found = contents(tmp_path)
@@ -197,6 +203,7 @@ def test_labels_readings_ledgers_revocations_and_the_hub_have_the_recorded_conte
         assert {path[:4]: each["participations"] for path, each in found["ledgers"].items()} == {"d-01": 2, "d-02": 1}
 
 
+@pytest.mark.long
 @each_stored("rolled_back")
 def test_classifier_keeps_its_blends_and_its_store_keeps_its_limits(tmp_path):
     assert ModelCard.decode((tmp_path / "built/model.card").read_bytes()).blends is not None
@@ -208,6 +215,7 @@ def test_classifier_keeps_its_blends_and_its_store_keeps_its_limits(tmp_path):
     assert store.counts() == counts | {"zero": most}
 
 
+@pytest.mark.long_cases
 @each_stored(*FLEETS)
 def test_every_card_and_every_devices_state_opens(tmp_path):
     for path in tmp_path.rglob("*.card"):
@@ -229,6 +237,7 @@ def test_every_card_and_every_devices_state_opens(tmp_path):
             assert CurrentModel(about.parent).version == read_json(about)["version"]
 
 
+@pytest.mark.long_cases
 @each_stored(*FLEETS)
 async def test_every_members_trust_metadata_and_every_gateways_journal_opens(tmp_path, facts):
     members = [device_config.load(path) for path in tmp_path.rglob("device.toml")]
@@ -247,6 +256,7 @@ async def test_every_members_trust_metadata_and_every_gateways_journal_opens(tmp
         await Gateway(settings, Identity.load(settings.identity)).close()
 
 
+@pytest.mark.long_cases
 @each_stored("tiers", "postgresql")
 def test_parent_gateway_keeps_its_childs_proposal(tmp_path, facts):
     with closing(Journal(tmp_path / "g-area-1/state/journal.db")) as journal:
@@ -254,6 +264,7 @@ def test_parent_gateway_keeps_its_childs_proposal(tmp_path, facts):
     assert (stored.last_round, list(stored.record.children)) == (facts["open_round"], ["g-north"])
 
 
+@pytest.mark.long_cases
 @each_stored("tiers", "postgresql")
 def test_devices_keep_their_optimizers_state_and_their_personal_model(tmp_path, facts):
     state = tmp_path / write_tiers.STATES[0]
@@ -266,6 +277,7 @@ def test_devices_keep_their_optimizers_state_and_their_personal_model(tmp_path, 
     assert CurrentModel(fleet_model.parent).path.read_bytes() != fleet_model.read_bytes()
 
 
+@pytest.mark.long
 @each_stored("joined")
 def test_joined_fleet_keeps_its_records_its_encrypted_keys_and_its_decisions(tmp_path, facts, monkeypatch):
     kinds = set()

@@ -116,6 +116,7 @@ def test_second_decoder_reads_the_expected_fields_from_stored_vectors(name: str)
         assert seen["extension"] == plain(extension)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", NAMES)
 def test_second_decoder_rejects_tampered_messages(name: str) -> None:
     data = bytearray(stored(name))

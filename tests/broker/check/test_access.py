@@ -120,6 +120,7 @@ async def test_access_check_on_an_open_broker_fails_and_reports_the_topic(
     assert "fleetfed broker render" in received.fix
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("name", "rule"),
     [("d-1", "topic write ff1/demo/north/d/d-1/up/update\n"), ("g-1", "topic readwrite ff1/demo/north/b/#\n")],
@@ -133,6 +134,7 @@ async def test_publish_check_fails_when_a_write_rule_is_missing(
     assert "topic_prefix" in finding.fix
 
 
+@pytest.mark.long
 async def test_publish_checks_are_reported_as_not_tested_on_mqtt_311(
     command: Command, embedded_broker: StartBroker
 ) -> None:
@@ -141,6 +143,7 @@ async def test_publish_checks_are_reported_as_not_tested_on_mqtt_311(
         assert (finding.result, finding.found) == (Result.NOT_TESTED, "MQTT 3.1.1 also acknowledges denied messages")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["alice", "viewer", "publisher"])
 async def test_the_check_subscribes_only_to_topics_that_the_role_may_read(
     command: Command, embedded_broker: StartBroker, name: str

@@ -104,6 +104,7 @@ async def test_a_gateway_verifies_each_feature_with_its_own_messages(
     assert (await features.rates()).result is Result.NOT_TESTED
 
 
+@pytest.mark.long
 async def test_device_feature_checks_require_a_retained_gateway_message(
     command: Command, embedded_broker: StartBroker
 ) -> None:
@@ -119,6 +120,7 @@ async def test_device_feature_checks_require_a_retained_gateway_message(
         assert "cannot read its own messages" in finding.found
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("name", "acl", "version5", "result", "words"),
     [
@@ -138,6 +140,7 @@ async def test_size_check_without_message_echo_requires_reason_codes(
     assert words in finding.found
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("enforced", "check", "result", "fix"),
     [

@@ -32,6 +32,7 @@ async def broker(authority: Authority) -> AsyncIterator[EmbeddedBroker]:
     await broker.stop()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("version", [MQTTProtocolVersion.MQTTv311, MQTTProtocolVersion.MQTTv5])
 async def test_paho(broker: EmbeddedBroker, authority: Authority, version: MQTTProtocolVersion) -> None:
     client = paho.Client(CallbackAPIVersion.VERSION2, client_id="d-1", protocol=version)
@@ -58,6 +59,7 @@ async def test_paho(broker: EmbeddedBroker, authority: Authority, version: MQTTP
     await asyncio.to_thread(client.loop_stop)
 
 
+@pytest.mark.long
 async def test_connections_leave_nothing_behind(broker: EmbeddedBroker, authority: Authority) -> None:
     context = authority.client_context("d-1")
     for _ in range(20):
@@ -85,6 +87,7 @@ async def test_what_cannot_start_says_why(authority: Authority, tmp_path: Path) 
     await first.stop()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("turns", range(6))
 async def test_a_socket_that_arrives_while_the_broker_stops_is_closed(broker: EmbeddedBroker, turns: int) -> None:
     with socket.create_connection(("127.0.0.1", broker.port), timeout=PATIENCE) as client:

@@ -15,6 +15,7 @@ from tests.broker.embedded.process import EmbeddedProcess
 from tests.broker.rawclient import RawClient
 
 
+@pytest.mark.long
 async def test_sigterm_ends_gracefully_and_sighup_reloads(tmp_path: Path, authority: Authority) -> None:
     acl = tmp_path / "acl"
     acl.write_text("user device\ntopic write a\n")

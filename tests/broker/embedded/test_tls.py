@@ -16,6 +16,7 @@ from tests.broker.embedded.admission import rejected
 from tests.broker.rawclient import RawClient
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("kind", KINDS)
 async def test_only_certificates_of_the_fleet_get_in(
     kind: str, authority: Authority, tmp_path: Path, recwarn: pytest.WarningsRecorder

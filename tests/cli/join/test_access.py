@@ -11,6 +11,7 @@ from fleetfed_testing.joined_hub import JoinedHub
 CONTAINER_USER = 10001
 
 
+@pytest.mark.long_cases
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change the user")
 @pytest.mark.parametrize("mode", [0o755, 0o700])
 def test_directory_of_root_is_rejected_with_the_user_who_needs_it(hub: JoinedHub, mode: int) -> None:

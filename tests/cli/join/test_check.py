@@ -31,6 +31,7 @@ def write_status(state: Path, **status: object) -> None:
     (state / "status.json").write_text(json.dumps({"updated": 1, **status}))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [REVOCATIONS_FILE, CRL_FILE])
 def test_hub_with_a_corrupt_revocation_list_is_unhealthy_until_it_gets_a_new_one(hub: JoinedHub, name: str) -> None:
     keyring = Keyring.load(Path("keys"))
@@ -54,6 +55,7 @@ def test_broker_without_updates_from_the_hub_gets_an_escaped_warning(capsys: pyt
     assert "cannot update its access list and revocations: no answer\\x1b[2J" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_state_that_a_reboot_may_erase_gets_a_warning(hub: JoinedHub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.run(f"join {hub.invite()} --dir d")
     state = Path("d/device/state").absolute()
@@ -74,6 +76,7 @@ def test_state_that_a_reboot_may_erase_gets_a_warning(hub: JoinedHub, monkeypatc
     assert warning_on("overlay").startswith(f"{state} is on an overlay")
 
 
+@pytest.mark.long
 def test_flipped_bit_in_a_tls_revocation_list_is_detected(hub: JoinedHub) -> None:
     path = Path("hub/enroller/authority", CRL_FILE)
     _, intact = read_tls_files(path.parent)
@@ -100,6 +103,7 @@ def test_service_without_an_uplink_is_alive_until_its_status_is_stale(
     assert "not running or is stuck" in hub.run(alive, code=1)["services"][0]["problem"]
 
 
+@pytest.mark.long
 def test_device_is_not_alive_once_its_process_has_ended(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite()} --dir d")
     state = Path("d/device/state")

@@ -30,6 +30,7 @@ def contents(directory: str) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in Path(directory).rglob("*") if path.is_file()}
 
 
+@pytest.mark.long
 def test_one_invitation_admits_devices_from_a_line_a_file_stdin_and_the_environment(
     hub: JoinedHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,6 +83,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
     assert not Path("new").exists()
 
 
+@pytest.mark.long
 def test_invalid_options_are_rejected_before_the_invitation_is_used(hub: JoinedHub) -> None:
     text = hub.invite()
     for options in ("--set device.data.scal=2", "--set gateway.log_level=info", "--set scale", "--only broker"):
@@ -91,6 +93,7 @@ def test_invalid_options_are_rejected_before_the_invitation_is_used(hub: JoinedH
     assert not hub.enroller.devices()
 
 
+@pytest.mark.long
 def test_repeating_changes_nothing_and_keeps_manual_edits(hub: JoinedHub) -> None:
     for directory, text in {"device": hub.invite(), "coordinator": "coordinator.invitation"}.items():
         assert hub.run(f"join {text} --dir {directory}")["changed"]
@@ -102,6 +105,7 @@ def test_repeating_changes_nothing_and_keeps_manual_edits(hub: JoinedHub) -> Non
         assert contents(directory) == before
 
 
+@pytest.mark.long
 def test_set_adds_to_the_settings_and_a_settings_file_replaces_them(hub: JoinedHub) -> None:
     path = Path("hub/gateway/gateway.toml")
     invited = config.read(path)
@@ -113,6 +117,7 @@ def test_set_adds_to_the_settings_and_a_settings_file_replaces_them(hub: JoinedH
     assert config.read(path) == invited | {"log_format": "json"}
 
 
+@pytest.mark.long
 def test_device_that_lost_the_answer_joins_again_with_its_used_invitation(hub: JoinedHub) -> None:
     text = hub.invite()
     hub.enroller.answer(InvitedDevice(Path("d/device/identity"), parse_invitation(text)).request(), now=unix_ms())
@@ -140,6 +145,7 @@ def test_member_rejects_the_invitation_of_another_fleet_or_site(hub: JoinedHub) 
     assert contents("hub/gateway") == before
 
 
+@pytest.mark.long
 def test_coordinator_joins_the_hubs_host_only_with_one_host(hub: JoinedHub) -> None:
     assert "can read single updates" in hub.fails("join coordinator.invitation --dir hub")
     hub.run("join coordinator.invitation --dir hub --one-host")
@@ -157,6 +163,7 @@ def test_device_and_site_join_without_the_operators_libraries(hub: JoinedHub) ->
     assert sorted(path.name for path in Path("d").iterdir()) == ["broker", "device", "gateway"]
 
 
+@pytest.mark.long
 def test_join_names_a_mistyped_data_file_and_succeeds(hub: JoinedHub) -> None:
     (device,) = hub.run(f"join {hub.invite()} --dir d --data exmples.npz")["services"]
     assert "exmples.npz" in device["warning"]
@@ -193,6 +200,7 @@ def test_check_covers_every_joined_task_and_no_other(hub: JoinedHub) -> None:
     assert hub.run("join --check --dir d")["services"][0]["warning"].startswith("a.npz is missing")
 
 
+@pytest.mark.long
 def test_join_asks_for_a_restart_and_check_says_whether_the_device_can_train(
     hub: JoinedHub, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -43,6 +43,7 @@ def read(name: str) -> Invitation:
     return parse_invitation(Path(name).read_text())
 
 
+@pytest.mark.long
 def test_even_the_authority_cannot_send_code_paths_or_a_device(hub: JoinedHub) -> None:
     invitation, authority = read("coordinator.invitation"), Keyring.load(Path("keys")).signing_key
     (honest,) = invitation.services
@@ -61,6 +62,7 @@ def test_even_the_authority_cannot_send_code_paths_or_a_device(hub: JoinedHub) -
     assert not Path("new").exists()
 
 
+@pytest.mark.long
 def test_an_invitation_must_be_signed_by_the_authority_of_its_identities(hub: JoinedHub) -> None:
     honest = read("coordinator.invitation")
     for words, forged in [
@@ -71,12 +73,14 @@ def test_an_invitation_must_be_signed_by_the_authority_of_its_identities(hub: Jo
         assert words in hub.fails(f"join {forged.to_text()} --dir new")
 
 
+@pytest.mark.long
 def test_a_validation_set_loses_a_suffix_that_python_would_import(hub: JoinedHub) -> None:
     Path("data.v2.py").write_text("raise SystemExit")
     hub.run("init acme --hub localhost --model digits --validation data.v2.py --dir other --out other")
     assert "validation" in read("other/coordinator.invitation").services[0].files
 
 
+@pytest.mark.long
 def test_repeating_the_public_ca_neither_replaces_nor_adds_a_service(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite()} --dir d")
     hub.run("init acme --hub localhost --model digits --dir other --out other")
@@ -91,6 +95,7 @@ def test_repeating_the_public_ca_neither_replaces_nor_adds_a_service(hub: Joined
     assert not Path("d/gateway").exists()
 
 
+@pytest.mark.long
 def test_a_device_keeps_its_identity_if_the_new_one_is_from_another_authority(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite()} --dir d")
     # To a device that has recorded another key, this hub is an impostor with the right CA.
@@ -105,6 +110,7 @@ def test_a_device_keeps_its_identity_if_the_new_one_is_from_another_authority(hu
     assert contents("d") == before
 
 
+@pytest.mark.long
 def test_a_joined_machine_follows_a_rotated_root_but_not_a_foreign_one(hub: JoinedHub) -> None:
     old = Offer.of(read("hub.invitation"))
     hub.run("keys rotate root")
@@ -123,6 +129,7 @@ def test_a_joined_machine_follows_a_rotated_root_but_not_a_foreign_one(hub: Join
             anchor.accept(offer)
 
 
+@pytest.mark.long
 def test_only_a_key_with_every_role_in_the_owners_metadata_succeeds_the_authority(hub: JoinedHub) -> None:
     old, keyring = Offer.of(read("hub.invitation")), Keyring.load(Path("keys"))
     anchor, successor, owners = Anchor.first(old), SigningKey.generate().public, owners_of(keyring)

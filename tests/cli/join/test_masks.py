@@ -17,6 +17,7 @@ def warns(capsys: pytest.CaptureFixture[str], line: str) -> bool:
     return "updates are not masked" in capsys.readouterr().err
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("option", ["", "--minimum-cohort 1", "--allow-plain"])
 def test_init_and_the_servers_joins_warn_unless_masks_are_required(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], option: str
@@ -31,6 +32,7 @@ def test_init_and_the_servers_joins_warn_unless_masks_are_required(
         assert warns(capsys, line) == bool(option), line
 
 
+@pytest.mark.long
 def test_device_is_warned_by_the_newest_policy_on_its_machine(
     hub: JoinedHub, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -40,6 +42,7 @@ def test_device_is_warned_by_the_newest_policy_on_its_machine(
     assert warns(capsys, f"join {hub.invite()} --dir hub")
 
 
+@pytest.mark.long
 def test_join_without_a_readable_policy_says_that_it_cannot_tell(
     hub: JoinedHub, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -30,6 +30,7 @@ def theirs() -> Iterator[Path]:
         yield Path(name)
 
 
+@pytest.mark.long
 def test_the_work_cannot_become_root_again(theirs: Path) -> None:
     assert as_owner(theirs, os.getuid) == NOBODY
     with pytest.raises(StorageError, match="not permitted"):
@@ -42,6 +43,7 @@ def test_the_work_has_none_of_roots_groups(theirs: Path) -> None:
     assert as_owner(theirs, os.getgroups) == [NOBODY]
 
 
+@pytest.mark.long
 def test_a_fifo_cannot_block_root(theirs: Path) -> None:
     os.mkfifo(theirs / "fifo", 0o644)
     with pytest.raises(StorageError, match="no result within"):

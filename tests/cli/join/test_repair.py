@@ -41,6 +41,7 @@ def test_a_lost_record_settings_file_or_model_comes_back(hub: JoinedHub) -> None
         assert contents("cloud") == before, name
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["joined.json", "coordinator.toml"])
 def test_a_corrupt_record_or_settings_file_gets_a_remedy(hub: JoinedHub, name: str) -> None:
     hub.run(JOIN)
@@ -71,6 +72,7 @@ def test_a_damaged_device_is_told_to_replace_its_identity_and_a_lost_record_come
     hub.run(f"join {hub.invite()} --dir d --replace")
 
 
+@pytest.mark.long
 def test_a_device_gets_a_lost_public_file_back_without_an_invitation(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite()} --dir d")
     before = contents("d")

@@ -12,6 +12,7 @@ FILE = Path("cloud/coordinator/coordinator.toml")
 JOIN = "join coordinator.invitation --dir cloud"
 
 
+@pytest.mark.long
 def test_switching_the_mode_keeps_what_both_modes_have_and_names_what_it_removes(
     hub: JoinedHub, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -23,6 +24,7 @@ def test_switching_the_mode_keeps_what_both_modes_have_and_names_what_it_removes
     assert config.read(FILE)["rounds"]["aggregation"] == {"mode": "plain", "robust": "median", "weight_cap": 9}
 
 
+@pytest.mark.long
 def test_set_keeps_comments(hub: JoinedHub) -> None:
     hub.run(JOIN)
     FILE.write_text(FILE.read_text().replace("[broker]", "# Behind the firewall.\n[broker]  # ask Ann"))
@@ -31,6 +33,7 @@ def test_set_keeps_comments(hub: JoinedHub) -> None:
     assert config.read(FILE)["broker"]["keepalive"] == 20
 
 
+@pytest.mark.long
 def test_set_keeps_the_other_labels_and_tasks(hub: JoinedHub) -> None:
     hub.run(f"join {hub.invite()} --dir d --set device.labels.ward=3 --set device.tasks.a.data.path=a.npz")
     hub.run("join --dir d --set device.labels.floor=x --set device.tasks.b.data.path=b.npz")

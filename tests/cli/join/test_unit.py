@@ -11,6 +11,7 @@ from fleetfed.shared.errors import ConfigError
 ABSENT = Path("/var/lib/absent/fleetfed-coordinator")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("character", list("\r\n\0\t\x85\u2028\\\"'%$:;#"))
 def test_a_path_with_systemds_syntax_is_rejected(character: str) -> None:
     for settings in ({"validation": {"path": f"/home/a{character}b/x"}}, {"storage": {"blobs": f"/srv/a{character}b"}}):

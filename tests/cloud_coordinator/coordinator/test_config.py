@@ -35,6 +35,7 @@ def test_the_documented_example_loads(tmp_path: Path) -> None:
     assert loaded.database_url == f"sqlite:///{tmp_path}/state/coordinator.db"
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -100,6 +101,7 @@ def test_valid_secure_aggregation_settings_load(tmp_path: Path) -> None:
     assert (rounds.aggregation.minimum_cohort, rounds.aggregation.robust.value) == (20, "trimmed_mean")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("text", "place"),
     [

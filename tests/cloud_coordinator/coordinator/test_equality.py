@@ -42,6 +42,7 @@ async def test_model_is_bit_identical_with_one_two_or_three_gateways(tmp_path: P
     assert await version_of(tmp_path / "3", [DEVICES[5:], DEVICES[:1], DEVICES[1:5]], rounds=3) == flat
 
 
+@pytest.mark.long
 async def test_uniform_and_weighted_means_give_different_models(tmp_path: Path) -> None:
     weighted = await version_of(tmp_path / "w", [DEVICES])
     plain = await version_of(tmp_path / "p", [DEVICES], weight_cap=1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway, members_of
 
@@ -28,6 +29,7 @@ async def test_a_gateway_cannot_propose_the_updates_of_another_gateways_site(ope
     assert len(members_of(own)) == len(victim.devices)
 
 
+@pytest.mark.long
 async def test_the_search_of_a_revoked_gateway_leaves_out_no_device_of_its_successor(
     opened: Callable[..., Any],
 ) -> None:
@@ -53,6 +55,7 @@ async def test_the_search_of_a_revoked_gateway_leaves_out_no_device_of_its_succe
     assert not world.quarantined()
 
 
+@pytest.mark.long
 async def test_a_gateway_that_lists_a_foreign_device_does_not_change_who_may_quarantine_it(world: World) -> None:
     thief = ScriptedGateway(world.fleet, "south", [])
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])

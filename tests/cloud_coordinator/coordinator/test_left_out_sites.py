@@ -65,6 +65,7 @@ def warnings(round_: Open) -> list[str]:
     return [warning for observer in observers for warning in observer.warnings() if "left out site" in warning]
 
 
+@pytest.mark.long_cases
 @both_modes
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_sum_without_a_whole_site_counts_the_other_sites(committed: Any, mode: str, restarts: bool) -> None:
@@ -75,18 +76,21 @@ async def test_sum_without_a_whole_site_counts_the_other_sites(committed: Any, m
     assert {member.site for member in contributors} == {"north", "west"}
 
 
+@pytest.mark.long_cases
 @both_modes
 async def test_reveal_without_any_site_ends_the_wait_for_its_gateway(committed: Any, mode: str) -> None:
     row = await finish(await committed(mode), restarts=True, left_out=dict.fromkeys(["north", *BELOW], "g-low"))
     assert (row.version, row.contributors, row.failed_reveals) == (2, 4, {})
 
 
+@pytest.mark.long_cases
 @both_modes
 async def test_round_aborts_if_the_remaining_sites_miss_the_quorum(committed: Any, mode: str) -> None:
     row = await finish(await committed(mode, quorum_minimum=11), left_out=WITHOUT_EAST)
     assert aborts.explain(row) == "only 10 of 11 required contributors; no sum from g-east"
 
 
+@pytest.mark.long_cases
 @both_modes
 @pytest.mark.parametrize(
     "lie",
@@ -108,6 +112,7 @@ async def test_parent_cannot_leave_out_anything_but_whole_sites_of_its_commit(
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, **lie), RejectReason.OUT_OF_RANGE)
 
 
+@pytest.mark.long
 async def test_parent_that_keeps_one_update_of_a_left_out_site_loses_its_sum(committed: Any) -> None:
     round_ = await committed()
     north = round_.north
@@ -130,6 +135,7 @@ async def test_parent_gets_no_second_sum_unmasked_even_after_a_restart(
     await round_.rejected(round_.north, Verb.REVEAL, another, RejectReason.CONFLICT)
 
 
+@pytest.mark.long_cases
 @both_modes
 async def test_reveal_with_many_left_out_sites_and_the_longest_names_is_accepted(committed: Any, mode: str) -> None:
     sites = [f"s{number}".ljust(limits.MAX_ID_CHARACTERS, "x") for number in range(25)]
@@ -139,6 +145,7 @@ async def test_reveal_with_many_left_out_sites_and_the_longest_names_is_accepted
     assert (row.contributors, len(row.left_out)) == (7, limits.MAX_LISTED_MISSING_MEMBERS)
 
 
+@pytest.mark.long
 async def test_warning_names_the_child_across_a_restart_until_its_site_counts_again(committed: Any) -> None:
     round_ = await committed()
     await finish(round_, left_out={"east": "g-east\x1b"})

@@ -26,6 +26,7 @@ async def restart_with(world: World, profile: Profile) -> None:
     await world.restart()
 
 
+@pytest.mark.long
 async def test_model_is_rechunked_for_a_smaller_broker_message_limit(world: World, tmp_path: Path) -> None:
     for seed in (2, 3):
         model = write_model(tmp_path / str(seed), seed, width=8000 + seed)
@@ -49,6 +50,7 @@ async def test_a_model_whose_manifest_may_not_fit_is_rejected(
     assert world.manifest().version == 1
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("command", "name"), [(Command.KEYS_REVOKE, "revocations"), (Command.KEYS_PUBLISH, "bundle")])
 async def test_document_above_the_retained_message_limit_is_rejected(world: World, command: Command, name: str) -> None:
     await restart_with(world, Profile.AZURE_EVENT_GRID)

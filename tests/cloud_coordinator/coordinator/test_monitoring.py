@@ -103,6 +103,7 @@ async def test_sites_beyond_the_label_limit_are_grouped_as_other(
     assert seen.value("fleetfed_site_connected", "g1") is None
 
 
+@pytest.mark.long
 async def test_aborted_round_updates_failure_and_abort_metrics(worlds: Callable[..., World]) -> None:
     world = worlds(rounds=plain_rounds(quorum_minimum=3, weight_cap=50))
     gateway = ScriptedGateway(world.fleet, "north", ["d0", "d1", "d2"])
@@ -138,6 +139,7 @@ async def test_aborted_round_updates_failure_and_abort_metrics(worlds: Callable[
     assert look(world).value("fleetfed_consecutive_aborts") == 1
 
 
+@pytest.mark.long
 async def test_masked_sums_are_counted_as_revealed_or_failed(worlds: Callable[..., World]) -> None:
     rounds = round_config(mode=Mode.SECURE, minimum_cohort=3, cohort_cap=20, weight_cap=50, interval=5.0)
     world = worlds(rounds=rounds)
@@ -177,6 +179,7 @@ async def test_dp_round_exports_the_spent_epsilon(worlds: Callable[..., World]) 
     assert seen.value("fleetfed_update_bytes_total") == 0
 
 
+@pytest.mark.long
 async def test_coordinator_exports_its_cataloged_metrics(worlds: Callable[..., World]) -> None:
     world = worlds(rounds=plain_rounds(rounds=1, weight_cap=50, target=0.01))
     gateway = ScriptedGateway(world.fleet, "north", ["d0", "d1"])
@@ -198,6 +201,7 @@ async def test_coordinator_exports_its_cataloged_metrics(worlds: Callable[..., W
     assert set(of_role(catalog.MetricSource.COORDINATOR)) - seen == of_process | of_numbers
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("reason", ["expired: my patience", "the model diverged"])
 async def test_operators_abort_is_counted_as_such_whatever_its_reason(
     world: World, north: ScriptedGateway, reason: str

@@ -12,6 +12,7 @@ from fleetfed.shared.wire.messages import Mode, Robust
 from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, last_round, secure_settings, send_constant
 
 
+@pytest.mark.long
 async def test_secure_and_plain_rounds_give_bit_identical_versions(worlds: Any) -> None:
     found = []
     for mode, secure in (
@@ -30,6 +31,7 @@ async def test_secure_and_plain_rounds_give_bit_identical_versions(worlds: Any) 
     assert found == [found[0]] * 3
 
 
+@pytest.mark.long
 async def test_gateway_can_reveal_for_its_child_sites(worlds: Any) -> None:
     world = worlds(rounds=secure_settings())
     top = ScriptedGateway(world.fleet, "top", DEVICES[:4], below={"west": DEVICES[4:8], "east": DEVICES[8:]})

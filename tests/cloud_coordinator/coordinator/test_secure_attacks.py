@@ -21,6 +21,7 @@ from fleetfed.shared.wire.topics import Verb
 # --- A proposal for what is committed already -------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_different_proposal_after_the_commit_is_rejected_as_conflict(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
@@ -40,6 +41,7 @@ async def test_repeated_proposal_gets_an_identical_commit_after_restart(opened: 
 # --- Too few, or too few who answer for them --------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_cohort_below_the_minimum_is_not_committed(opened: Any) -> None:
     round_ = await opened()
     commit = await round_.propose(round_.north, round_.headers("n0", "n1"))
@@ -53,11 +55,13 @@ async def test_cohort_with_too_few_owners_is_not_committed(opened: Any) -> None:
     assert reasons(commit) == {"below_owners": 3}
 
 
+@pytest.mark.long
 async def test_devices_without_an_owner_count_as_one_owner(opened: Any) -> None:
     round_ = await opened(minimum_owners=2)
     assert reasons(await round_.propose(round_.north)) == {"below_owners": 10}
 
 
+@pytest.mark.long
 async def test_cohort_with_exactly_minimum_owners_is_committed(opened: Any) -> None:
     round_ = await opened(owners={"n0": "acme"}, minimum_owners=2)
     assert members(await round_.propose(round_.north)) == 10
@@ -69,6 +73,7 @@ async def test_cohort_below_the_minimum_after_exclusions_is_not_committed(opened
     assert reasons(await round_.propose(round_.south, headers)) == {"bad_box": 1, "below_minimum": 3}
 
 
+@pytest.mark.long
 async def test_proposal_with_too_many_exclusions_is_not_committed(opened: Any) -> None:
     round_ = await opened()
     bad = [round_.update(device, change=spoiled).message.header.encode() for device in NORTH[:3]]
@@ -76,6 +81,7 @@ async def test_proposal_with_too_many_exclusions_is_not_committed(opened: Any) -
     assert reasons(commit) == {"bad_box": 3, "too_many_excluded": 7}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("strikes", [0, 3])
 async def test_devices_with_invalid_seals_are_quarantined_after_one_round(opened: Any, strikes: int) -> None:
     """Three that may not be left out would keep the other seven from ever being added up."""
@@ -90,6 +96,7 @@ async def test_devices_with_invalid_seals_are_quarantined_after_one_round(opened
     assert (plan.round, round_.world.quarantined()) == (2, {"n0", "n1", "n2"} if strikes else set())
 
 
+@pytest.mark.long
 async def test_proposal_with_two_exclusions_is_committed(opened: Any) -> None:
     round_ = await opened()
     bad = [round_.update(device, change=spoiled).message.header.encode() for device in NORTH[:2]]
@@ -106,6 +113,7 @@ async def test_minimum_cohort_applies_to_each_site_separately(opened: Any) -> No
     assert (members(commit), reasons(commit)) == (4, {"below_minimum": 2})
 
 
+@pytest.mark.long
 async def test_forged_headers_do_not_count_toward_the_exclusion_limit(opened: Any) -> None:
     round_ = await opened()
     junk = []
@@ -119,6 +127,7 @@ async def test_forged_headers_do_not_count_toward_the_exclusion_limit(opened: An
 # --- Headers of something else ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_headers_of_another_plan_or_round_are_excluded(opened: Any) -> None:
     round_ = await opened()
     other = round_.north.update("n0", round_.plan, Digest(bytes(32)), round_.ring)
@@ -134,6 +143,7 @@ async def test_proposal_for_another_plan_is_rejected(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.PROPOSE, message, RejectReason.WRONG_PLAN)
 
 
+@pytest.mark.long
 async def test_plain_update_in_a_secure_round_is_excluded(opened: Any) -> None:
     round_ = await opened()
     plain = ScriptedGateway(round_.world.fleet, "north", NORTH, mode="plain").update(
@@ -150,6 +160,7 @@ async def test_masked_update_with_the_wrong_length_is_excluded(opened: Any) -> N
     assert reasons(commit) == {"wrong_shape": 1}
 
 
+@pytest.mark.long
 async def test_masked_update_in_a_plain_round_is_excluded(opened: Any) -> None:
     secure = await opened()
     plain = await opened(mode=Mode.PLAIN)
@@ -168,6 +179,7 @@ def spoiled(bound: Digest, boxes: tuple[bytes, ...]) -> tuple[bytes, ...]:
     return (boxes[0], bytes(len(boxes[1])), *boxes[2:])
 
 
+@pytest.mark.long
 async def test_sybil_update_with_a_copied_sealed_seed_is_excluded(opened: Any) -> None:
     """The victim's masked vector and seed, sent again under other names, would make the sum a multiple of it."""
     round_ = await opened()

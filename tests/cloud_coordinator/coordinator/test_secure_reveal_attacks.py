@@ -28,6 +28,7 @@ async def test_reveal_without_a_commit_is_rejected(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.NOT_PROPOSED)
 
 
+@pytest.mark.long
 async def test_gateway_that_rejects_its_commit_is_no_longer_awaited(opened: Any) -> None:
     """It says so with a reason that is counted and shown; the others' sums make a version."""
     round_ = await opened(quorum_minimum=3)
@@ -48,6 +49,7 @@ async def test_gateway_that_rejects_its_commit_is_no_longer_awaited(opened: Any)
     assert (row["contributors"], row["committed"], row["failed_reveals"]) == (4, 14, {"below_owners": 1})
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("more", [{"count": 10}, {"words": bytes(8)}])
 async def test_commit_rejection_containing_a_sum_is_rejected(opened: Any, more: dict[str, Any]) -> None:
     round_ = await opened()
@@ -56,6 +58,7 @@ async def test_commit_rejection_containing_a_sum_is_rejected(opened: Any, more: 
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, **changes), RejectReason.WRONG_SHAPE)
 
 
+@pytest.mark.long
 async def test_a_rejection_after_a_sum_is_a_conflict(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
@@ -64,6 +67,7 @@ async def test_a_rejection_after_a_sum_is_a_conflict(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, rejection, RejectReason.CONFLICT)
 
 
+@pytest.mark.long
 async def test_reveal_for_another_commit_is_rejected(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
@@ -73,6 +77,7 @@ async def test_reveal_for_another_commit_is_rejected(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.NOT_PROPOSED)
 
 
+@pytest.mark.long
 async def test_second_different_reveal_is_rejected_as_conflict(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
@@ -85,6 +90,7 @@ async def test_second_different_reveal_is_rejected_as_conflict(opened: Any) -> N
     assert round_.world.receipts("north")[-1].reason is None
 
 
+@pytest.mark.long
 async def test_new_reveal_after_a_failed_one_conflicts_even_after_restart(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.south)
@@ -109,12 +115,14 @@ async def test_reveal_that_omits_a_member_is_rejected_as_out_of_range(opened: An
     assert round_.world.coordinator.machine.round.revealed == 0
 
 
+@pytest.mark.long
 async def test_reveal_with_the_wrong_member_count_is_rejected(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, count=9), RejectReason.OUT_OF_RANGE)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("size", [0, 8, -8])
 async def test_reveal_with_the_wrong_sum_length_is_rejected(opened: Any, size: int) -> None:
     round_ = await opened()
@@ -123,6 +131,7 @@ async def test_reveal_with_the_wrong_sum_length_is_rejected(opened: Any, size: i
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, words=words), RejectReason.WRONG_SHAPE)
 
 
+@pytest.mark.long
 async def test_oversized_reveal_is_rejected_by_its_header(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
@@ -159,6 +168,7 @@ async def test_proposal_entries_with_update_bodies_are_excluded(opened: Any) -> 
     assert reasons(await round_.propose(round_.north, whole)) == {"malformed": 10}
 
 
+@pytest.mark.long
 async def test_no_seed_key_or_secret_is_logged(opened: Any, caplog: Any) -> None:
     with caplog.at_level("DEBUG"):
         round_ = await opened()

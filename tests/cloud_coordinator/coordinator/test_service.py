@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.control.states import State
 
 
+@pytest.mark.long
 async def test_round_interval_is_kept_when_the_clock_jumps_backward(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=plain_rounds(weight_cap=50, interval=60.0))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])

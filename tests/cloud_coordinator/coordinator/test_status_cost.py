@@ -72,6 +72,7 @@ async def busy(tmp_path: Path) -> AsyncIterator[World]:
     await world.close()
 
 
+@pytest.mark.long
 async def test_a_status_reads_no_device_while_only_time_passes(busy: World, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = count_reads(monkeypatch)
     busy.clock.now += 60_000
@@ -79,6 +80,7 @@ async def test_a_status_reads_no_device_while_only_time_passes(busy: World, monk
     assert not reads
 
 
+@pytest.mark.long
 async def test_a_status_after_a_new_list_reads_no_other_list(busy: World, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = count_reads(monkeypatch)
     busy.coordinator.fleet.update_devices("south", one_device_per_state("south", busy.clock.now))

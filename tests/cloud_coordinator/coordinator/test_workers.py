@@ -65,6 +65,7 @@ async def test_a_small_round_starts_no_process() -> None:
     assert [await small.run(os.getpid, seconds=0.1) for _ in range(3)] == [os.getpid()] * 3
 
 
+@pytest.mark.long
 async def test_a_large_round_runs_in_processes_that_end_with_it() -> None:
     large = Workers(WorkerConfig(processes=2))
     pids = set(await asyncio.gather(*(large.run(os.getpid, seconds=LARGE) for _ in range(6))))
@@ -150,6 +151,7 @@ async def test_processes_that_cannot_start_are_tried_three_times(
     large.close()
 
 
+@pytest.mark.long
 def test_worker_imports_little_runs_sandboxed_and_exits_with_its_parent(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\ndef nice(_): raise PermissionError\nos.nice = nice\n")
     program = f"""

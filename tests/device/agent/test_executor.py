@@ -7,6 +7,7 @@ import threading
 import time
 from typing import Any
 
+import pytest
 from fleetfed_testing.device_site import CARD, Site
 from fleetfed_testing.training_jobs import Fixed, trained
 
@@ -42,6 +43,7 @@ class Recording(Fixed):
         return super().train(task)
 
 
+@pytest.mark.long
 def test_trainer_gets_the_plans_settings_for_the_devices_labels(site: Site) -> None:
     trainer = Recording()
     site.thread(text='[data]\npath = "data.npz"\n[labels]\nclass = "pi3"', trainer=trainer)
@@ -51,6 +53,7 @@ def test_trainer_gets_the_plans_settings_for_the_devices_labels(site: Site) -> N
     assert [task.training.epochs for task in trainer.tasks] == [1]
 
 
+@pytest.mark.long
 def test_trainer_learns_that_its_earlier_update_was_counted(site: Site) -> None:
     trainer = Recording()
     site.thread(trainer=trainer)
@@ -62,6 +65,7 @@ def test_trainer_learns_that_its_earlier_update_was_counted(site: Site) -> None:
     assert [task.counted for task in trainer.tasks] == [(), (1,)]
 
 
+@pytest.mark.long
 def test_device_with_a_privacy_floor_hides_a_diverged_training_in_a_secure_round(site: Site) -> None:
     floor = '[policy]\nsame_work = false\n[policy.privacy]\nmax_epsilon = 10.0\nmechanisms = ["coordinator"]'
     diverging = Fixed(TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan"))
@@ -73,6 +77,7 @@ def test_device_with_a_privacy_floor_hides_a_diverged_training_in_a_secure_round
     assert site.gateway.declines == []
 
 
+@pytest.mark.long
 def test_decline_of_a_dp_round_omits_the_example_count(site: Site) -> None:
     site.thread()
     site.publish_model()
@@ -91,6 +96,7 @@ def test_decline_of_a_dp_round_omits_the_example_count(site: Site) -> None:
     )
 
 
+@pytest.mark.long
 def test_the_owners_floor_applies_to_plans_statistics_and_the_ledger(site: Site) -> None:
     floor = '[policy]\nmodes = ["plain"]\nsame_work = false\n'
     floor += '[policy.privacy]\nmax_epsilon = 6.0\nmechanisms = ["coordinator"]'
@@ -112,6 +118,7 @@ def test_the_owners_floor_applies_to_plans_statistics_and_the_ledger(site: Site)
     ]
 
 
+@pytest.mark.long
 def test_the_owners_policy_also_limits_what_a_decline_reveals(site: Site) -> None:
     site.thread(text='[data]\npath = "data.npz"\n[policy]\nmodes = ["plain"]\nminimum_examples = 1000')
     site.publish_model()
@@ -121,6 +128,7 @@ def test_the_owners_policy_also_limits_what_a_decline_reveals(site: Site) -> Non
     assert (decline.reason, decline.detail) == (DeclineReason.TOO_FEW_EXAMPLES, "")
 
 
+@pytest.mark.long
 def test_device_declines_dp_rounds_after_its_privacy_budget_is_exhausted(site: Site) -> None:
     wanted = noisy_plan()
     stop = site.thread()
@@ -144,6 +152,7 @@ def test_device_declines_dp_rounds_after_its_privacy_budget_is_exhausted(site: S
     assert site.gateway.presence["d-1"].work_time == 0, "it tells how many examples there are"
 
 
+@pytest.mark.long
 def test_the_end_of_the_round_stops_training(site: Site) -> None:
     began, cancelled = threading.Event(), threading.Event()
 
@@ -168,6 +177,7 @@ def test_the_end_of_the_round_stops_training(site: Site) -> None:
     assert site.gateway.updates == []
 
 
+@pytest.mark.long
 def test_diverged_or_failed_training_declines_the_round(site: Site) -> None:
     site.thread()
     site.publish_model()

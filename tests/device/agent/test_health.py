@@ -67,6 +67,7 @@ def test_device_notices_a_corrected_data_function_without_a_restart(site: Site) 
     site.wait_status(lambda s: not s["not_ready"])
 
 
+@pytest.mark.long
 def test_device_without_data_is_healthy(site: Site) -> None:
     site.publish_model()
     site.thread(text='[data]\npath = "later.npz"')
@@ -85,6 +86,7 @@ def test_device_stays_healthy_under_plans_with_an_impossible_setting(site: Site)
     assert health(site) == 0
 
 
+@pytest.mark.long
 def test_release_that_could_not_be_stored_is_repeated_without_a_new_version(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,11 +166,12 @@ def test_device_is_not_ready_until_its_sensor_process_stops_crashing(
 ) -> None:
     fault = plant_fault(site.directory, monkeypatch, "device.sensors", "raise ImportError('broken on purpose')")
     monkeypatch.setattr(supervisor, "_FIRST_RESTART_DELAY_SECONDS", 0.1)
+    # Each start reads this, and the first healthy process may start just before the fault is removed.
+    monkeypatch.setattr(supervisor, "STABLE_UPTIME_SECONDS", 3.0)
     site.thread(text=SENSORS.format(1))
     wait_for_presence(site, MemberState.NOT_READY, "sensor_crash_loop")
     site.wait_status(lambda s: "broken on purpose" in s["not_ready_reason"])
     assert health(site) == 1
-    monkeypatch.setattr(supervisor, "STABLE_UPTIME_SECONDS", 0.1)
     fault.unlink()
     wait_for_presence(site, MemberState.READY)
     site.wait_status(lambda s: not s["not_ready_reason"])

@@ -29,6 +29,7 @@ class _FullDisk(Disk):
         super().write(path, *parts, mode=mode)
 
 
+@pytest.mark.long
 def test_full_disk_stops_the_device_and_reports_it_as_not_ready(site: Site) -> None:
     site.publish_model()
     site.next_plan()
@@ -43,6 +44,7 @@ def test_full_disk_stops_the_device_and_reports_it_as_not_ready(site: Site) -> N
     assert "the disk is full; free some space" in site.status["not_ready_reason"]
 
 
+@pytest.mark.long
 def test_device_is_not_ready_until_its_missing_data_appears(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "RETRY_SECONDS", 0.05)
     data, away = site.directory / "data.npz", site.directory / "away"

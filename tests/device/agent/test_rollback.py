@@ -169,6 +169,7 @@ def test_waiting_device_reports_in_each_task_keeps_its_history_and_stops_cleanly
     assert "ledger is corrupt" in (state / "tasks/arm/status.json").read_text()
 
 
+@pytest.mark.long
 def test_device_with_an_unknown_released_card_is_too_old_but_trains(site: Site) -> None:
     sha256, manifest = hashlib.sha256(MODEL.data).digest(), site.manifest
     release = Release(version=1, sha256=sha256, card=NEWER_CARD.ref, file=manifest.full, decided=1)
@@ -182,6 +183,7 @@ def test_device_with_an_unknown_released_card_is_too_old_but_trains(site: Site) 
     site.gateway.wait(lambda: not site.gateway.presence["d-1"].too_old)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_corrupt", [False, True], ids=["unknown field", "corrupt"])
 def test_device_with_an_unreadable_revocation_list_sends_no_update_until_it_is_replaced(
     site: Site, is_corrupt: bool

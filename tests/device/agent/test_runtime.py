@@ -44,6 +44,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 from fleetfed.shared.wire.update import UpdateExtension
 
 
+@pytest.mark.long
 def test_device_completes_a_round_and_applies_the_next_patch(site: Site) -> None:
     """The update is what the plan asks for, adds up, and the next version arrives as a patch."""
     stop = site.thread()
@@ -82,6 +83,7 @@ def test_device_completes_a_round_and_applies_the_next_patch(site: Site) -> None
     assert len(site.gateway.updates) == 1
 
 
+@pytest.mark.long
 def test_masked_update_is_resent_unchanged_after_a_restart(site: Site) -> None:
     """Nothing leaves before the gateway cosigned; what leaves is masked, and after a restart the same bytes."""
     gateway = site.gateway
@@ -108,6 +110,7 @@ def test_masked_update_is_resent_unchanged_after_a_restart(site: Site) -> None:
     assert status["rejected"] == {}
 
 
+@pytest.mark.long
 def test_rejected_plan_is_declined_and_shown_in_the_status(site: Site) -> None:
     """Nothing can be sealed to the coordinator's key."""
     gateway = site.gateway
@@ -125,6 +128,7 @@ def test_rejected_plan_is_declined_and_shown_in_the_status(site: Site) -> None:
     assert gateway.updates == []
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 def test_device_answers_a_plan_published_while_asleep_over_mosquitto(mosquitto_site: Site) -> None:
     """What was said while it slept is waiting for it."""
@@ -141,6 +145,7 @@ def test_device_answers_a_plan_published_while_asleep_over_mosquitto(mosquitto_s
     site.wait_status(lambda s: s["rounds"][-1]["outcome"] == "accepted")
 
 
+@pytest.mark.long
 def test_device_started_after_the_plan_was_published_sends_an_update(site: Site) -> None:
     """Everything was said before it woke."""
     site.publish_model()
@@ -267,6 +272,7 @@ def test_device_requests_chunks_that_the_broker_lost(site: Site) -> None:
     assert site.gateway.needs[0].missing == (0,)
 
 
+@pytest.mark.long
 def test_invalid_messages_are_counted_and_leave_the_model_unchanged(site: Site) -> None:
     """Attacks, one after the other, on a device that holds version 1; then an honest round."""
     gateway = site.gateway
@@ -314,6 +320,7 @@ def test_invalid_messages_are_counted_and_leave_the_model_unchanged(site: Site) 
     assert header.fields.round == plan_.round
 
 
+@pytest.mark.long
 def test_revoked_coordinator_is_still_rejected_after_a_restart(site: Site) -> None:
     stop = site.thread()
     site.publish_model()
@@ -329,6 +336,7 @@ def test_revoked_coordinator_is_still_rejected_after_a_restart(site: Site) -> No
     assert site.gateway.updates == []
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("renewed", [False, True])
 def test_revoked_device_reports_its_revocation_and_stops_training(
     site: Site, renewed: bool, monkeypatch: pytest.MonkeyPatch

@@ -74,6 +74,7 @@ def test_enrollment_response_for_another_device_is_rejected(enrollment: Enrollme
     assert not (enrollment.path / "d2" / "fleet.toml").exists()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "changes",
     [

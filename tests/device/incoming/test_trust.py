@@ -190,6 +190,7 @@ def site(tmp_path: Path, embedded_broker: Callable[..., RunningBroker]) -> Itera
     site.close()
 
 
+@pytest.mark.long
 def test_device_trusts_listed_coordinators_and_enforces_a_new_policy(site: Site) -> None:
     site.start()
     site.publish_model()
@@ -210,6 +211,7 @@ def test_device_trusts_listed_coordinators_and_enforces_a_new_policy(site: Site)
     site.wait_status(lambda status: status["rejected"].get(RejectReason.BELOW_POLICY))
 
 
+@pytest.mark.long
 def test_restarted_device_keeps_its_trust_bundle_and_rejects_an_older_one(site: Site) -> None:
     site.publish_trust()
     old = site.owners.bundle()
@@ -228,6 +230,7 @@ def test_restarted_device_keeps_its_trust_bundle_and_rejects_an_older_one(site: 
     site.wait_status(lambda status: status["trust"]["versions"]["timestamp"] == 2)
 
 
+@pytest.mark.long
 def test_a_plan_that_comes_before_the_trust_metadata_waits_for_it(site: Site) -> None:
     site.owners.now -= 2 * DAY
     withheld = site.owners.bundle()
@@ -244,6 +247,7 @@ def test_a_plan_that_comes_before_the_trust_metadata_waits_for_it(site: Site) ->
     assert not site.gateway.declines
 
 
+@pytest.mark.long
 def test_a_plan_that_only_an_older_policy_forbids_waits_for_the_newer_one(site: Site) -> None:
     site.owners.policy = replace(UNRESTRICTED_POLICY, version=1, modes=(Mode.SECURE,))
     site.device = replace(site.device, bundle=site.owners.bundle())
@@ -258,6 +262,7 @@ def test_a_plan_that_only_an_older_policy_forbids_waits_for_the_newer_one(site: 
     assert not site.gateway.declines
 
 
+@pytest.mark.long
 def test_messages_received_before_trust_metadata_are_verified_again(site: Site) -> None:
     site.start()
     site.publish_model()
@@ -267,6 +272,7 @@ def test_messages_received_before_trust_metadata_are_verified_again(site: Site) 
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("has_old_metadata", [False, True])
 def test_missed_trust_metadata_is_fetched_again(site: Site, miss_once: set[str], has_old_metadata: bool) -> None:
     if has_old_metadata:
@@ -284,6 +290,7 @@ def test_missed_trust_metadata_is_fetched_again(site: Site, miss_once: set[str],
     assert not site.gateway.declines
 
 
+@pytest.mark.long
 def test_device_with_stale_trust_metadata_sends_no_update(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_machine, "TRUST_METADATA_WAIT_MS", 100)
     site.owners.now -= 2 * DAY

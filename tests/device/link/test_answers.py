@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from fleetfed_testing.device_site import Site
 
 from fleetfed.shared.wire.messages import (
@@ -9,6 +10,7 @@ from fleetfed.shared.wire.messages import (
 )
 
 
+@pytest.mark.long
 def test_restarted_device_resends_an_identical_update(site: Site) -> None:
     site.gateway.receipts = "silent"
     stop = site.thread()
@@ -24,6 +26,7 @@ def test_restarted_device_resends_an_identical_update(site: Site) -> None:
     site.wait_status(lambda s: s["rounds"][0]["outcome"] == "accepted")
 
 
+@pytest.mark.long
 def test_identical_update_is_resent_after_a_broker_restart(site: Site) -> None:
     site.gateway.receipts = "silent"
     site.thread()

@@ -91,6 +91,7 @@ def device() -> Iterator[MakeDevice]:
     assert {each.name for each in threading.enumerate() if each.name.startswith("mqtt-")} <= {"mqtt-connect"}
 
 
+@pytest.mark.long_cases
 def test_published_message_is_acknowledged_delivered_and_retained(
     any_broker: RunningBroker, device: MakeDevice
 ) -> None:
@@ -116,11 +117,13 @@ def test_burst_loses_nothing_and_keeps_order(any_broker: RunningBroker, device: 
     assert [two.get(PublishDone) for _ in tokens] == [PublishDone(token) for token in tokens]
 
 
+@pytest.mark.long_cases
 def test_qos_0_publish_completes_once_sent(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1"))
     assert one.confirmed(one.session.publish("beat", b"1", qos=0)) is None
 
 
+@pytest.mark.long_cases
 def test_messages_queued_while_offline_arrive_after_reconnect(any_broker: RunningBroker, device: MakeDevice) -> None:
     with Proxy(any_broker.port) as proxy:
         one = device(any_broker.config("d-1", port=proxy.port), "news", "dropped")
@@ -144,6 +147,7 @@ def test_messages_queued_while_offline_arrive_after_reconnect(any_broker: Runnin
         assert lost not in {each.token for each in list(one.inbox.queue) if isinstance(each, PublishDone)}
 
 
+@pytest.mark.long
 def test_unacknowledged_message_is_redelivered_after_reconnect(any_broker: RunningBroker, device: MakeDevice) -> None:
     with Proxy(any_broker.port) as proxy:
         one = device(any_broker.config("d-1", port=proxy.port), "work")
@@ -161,6 +165,7 @@ def test_unacknowledged_message_is_redelivered_after_reconnect(any_broker: Runni
         assert one.get(ReceivedMessage).payload == b"next"
 
 
+@pytest.mark.long
 def test_slow_consumer_applies_backpressure_to_the_broker(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1", receive_maximum=8), "work")
     two = device(any_broker.config("d-2"))
@@ -174,6 +179,7 @@ def test_slow_consumer_applies_backpressure_to_the_broker(any_broker: RunningBro
     assert one.collect(200) == [b"%d" % number for number in range(200)]
 
 
+@pytest.mark.long_cases
 def test_denied_publish_reports_the_brokers_reason(
     start_any_broker: Callable[..., RunningBroker], device: MakeDevice
 ) -> None:
@@ -185,6 +191,7 @@ def test_denied_publish_reports_the_brokers_reason(
     assert one.session.statistics().rejected == 2
 
 
+@pytest.mark.long
 def test_connection_loss_sends_the_will_and_close_sends_the_goodbye(
     any_broker: RunningBroker, device: MakeDevice
 ) -> None:
@@ -202,12 +209,14 @@ def test_connection_loss_sends_the_will_and_close_sends_the_goodbye(
     assert watcher.collect(1) == [b"marker"]
 
 
+@pytest.mark.long_cases
 def test_close_without_a_goodbye_message_triggers_the_will(any_broker: RunningBroker, device: MakeDevice) -> None:
     watcher = device(any_broker.config("d-9"), "state/+")
     device(any_broker.config("d-1"), will=WILL).session.close()
     assert watcher.collect(1) == [b"lost"]
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 def test_publishes_pending_at_a_broker_kill_count_as_lost_and_are_not_resent(
     mosquitto_broker: Callable[..., Mosquitto], device: MakeDevice
@@ -230,6 +239,7 @@ def test_publishes_pending_at_a_broker_kill_count_as_lost_and_are_not_resent(
     assert two.session.statistics().lost == 10
 
 
+@pytest.mark.long
 def test_session_reconnects_and_receives_after_a_broker_restart(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1"), "work")
     any_broker.restart()
@@ -263,6 +273,7 @@ def test_close_without_a_connection_is_prompt(device: MakeDevice) -> None:
     assert time.monotonic() - began < PATIENCE / 2
 
 
+@pytest.mark.long
 def test_close_does_not_wait_for_a_frozen_broker(device: MakeDevice) -> None:
     with RawBroker([], confirms=False) as broker:
         config = ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=Protocol.V311)
@@ -272,6 +283,7 @@ def test_close_does_not_wait_for_a_frozen_broker(device: MakeDevice) -> None:
         assert time.monotonic() - began < PATIENCE / 2
 
 
+@pytest.mark.long_cases
 def test_publish_to_an_invalid_topic_is_rejected_locally(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1"))
     for topic in ("work/#", "work/+/x", "", "x" * 70_000, "nul\0"):
@@ -280,6 +292,7 @@ def test_publish_to_an_invalid_topic_is_rejected_locally(any_broker: RunningBrok
     assert one.confirmed(one.session.publish("work", b"")) is None
 
 
+@pytest.mark.long_cases
 def test_missing_tls_key_raises_config_error_at_construction(any_broker: RunningBroker) -> None:
     config = any_broker.config("d-1")
     assert config.tls is not None

@@ -98,6 +98,7 @@ def test_dp_update_norm_never_exceeds_the_clip_bound(seed: int, length: float) -
     assert made.weight == 1
 
 
+@pytest.mark.long
 def test_skellam_update_has_a_noise_share_independent_of_the_rounding_rng() -> None:
     plan = plan_of(Mechanism.DEVICES)
     assert plan.privacy is not None

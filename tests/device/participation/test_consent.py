@@ -56,6 +56,7 @@ def test_pause_with_an_invalid_until_time_is_rejected(
     assert not config.load(directory / "device.toml").consent_file.exists()
 
 
+@pytest.mark.long
 def test_device_sends_no_information_about_its_data_before_consent(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

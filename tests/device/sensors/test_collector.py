@@ -115,6 +115,7 @@ def watching(device: Device) -> Device:
     return device
 
 
+@pytest.mark.long
 def test_a_score_is_the_models_output_for_the_window_that_trains(watching: Device) -> None:
     watching.release(model())
     (own,) = watching.examples().statistics
@@ -124,6 +125,7 @@ def test_a_score_is_the_models_output_for_the_window_that_trains(watching: Devic
     assert watching.current.about["machines"]["p1"]["anomaly"]["std"] == own.std.tolist()
 
 
+@pytest.mark.long
 def test_an_untrained_forecaster_needs_no_history_and_repeats_the_last_value(device: Device) -> None:
     values = rows(WINDOW)
     device.release(model("forecaster"))
@@ -145,6 +147,7 @@ def test_a_forecaster_sees_history_that_is_published_late(device: Device) -> Non
     assert yesterday() == [7, 3]
 
 
+@pytest.mark.long
 def test_a_machine_without_labels_gets_classes_once_it_has_statistics(device: Device) -> None:
     device.release(model("classifier"))
     assert device.run(rows(210))["state"] == "learning"
@@ -163,6 +166,7 @@ def test_an_application_gets_no_class_for_a_dead_sensor(device: Device, bad: flo
             method(values)
 
 
+@pytest.mark.long
 def test_a_new_machine_is_learning_until_it_has_statistics_of_its_own(watching: Device) -> None:
     for count, state in ((150, "learning"), (80, "ok")):
         watching.run(rows(count, size=20, seed=count), "p2")
@@ -172,6 +176,7 @@ def test_a_new_machine_is_learning_until_it_has_statistics_of_its_own(watching: 
     assert not watching.run(rows(WINDOW))["alarm"]
 
 
+@pytest.mark.long
 def test_an_alarm_outlasts_releases_and_restarts_until_it_is_declared_normal(watching: Device) -> None:
     began = watching.now
     assert watching.run(rows(100, seed=1) * FAULT)["channel"] == "flow"
@@ -205,6 +210,7 @@ def test_detector_that_is_released_before_any_reading_scores_once_it_has_enough(
     assert (result["alarm"], result["short_history"], result["version"]) == (True, True, 1)
 
 
+@pytest.mark.long
 def test_calibration_is_requested_as_soon_as_a_machine_has_enough_windows(device: Device) -> None:
     device.release(model())
     requested = []
@@ -219,6 +225,7 @@ def test_calibration_is_requested_as_soon_as_a_machine_has_enough_windows(device
     assert device.run(rows(1))["state"] == "ok"
 
 
+@pytest.mark.long
 def test_minutes_of_readings_that_are_days_apart_are_a_short_history(device: Device) -> None:
     assert device.run(rows(150))["short_history"]
     device.now += 3 * 86_400
@@ -228,6 +235,7 @@ def test_minutes_of_readings_that_are_days_apart_are_a_short_history(device: Dev
     assert (result["state"], result["short_history"]) == ("ok", True)
 
 
+@pytest.mark.long
 def test_history_of_weeks_is_not_marked_as_short(hourly: Device) -> None:
     result = hourly.run(rows(1))
     assert (result["state"], result["short_history"]) == ("ok", False)
@@ -289,6 +297,7 @@ def test_unwritable_store_keeps_scores_and_labels_and_delays_forget_loudly(watch
     assert (list(watching.store.machines()), watching.store.count_labels("p1")) == (["p1"], 1)
 
 
+@pytest.mark.long
 def test_a_release_renews_the_statistics(watching: Device) -> None:
     watching.run(rows(250, size=100.4, seed=1))
     watching.release(model())
@@ -357,6 +366,7 @@ def test_a_retired_machines_fault_trains_only_a_classifier_until_it_is_forgotten
         assert b"secret-pump" not in path.read_bytes()
 
 
+@pytest.mark.long
 def test_a_fault_trains_even_if_later_rows_fill_the_memory(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(examples, "_MAX_READINGS_FOR_WINDOW_SELECTION", 4 * 200)
     device.run(rows(400))
@@ -376,6 +386,7 @@ def test_forget_without_a_wildcard_erases_the_only_machine_which_then_starts_ane
     assert (device.store.recent("", 0)["flow"]["value"].tolist(), device.store.count_labels("")) == ([2], 0)
 
 
+@pytest.mark.long
 def test_a_full_store_keeps_the_newest_readings_and_those_of_a_quiet_machine(device: Device) -> None:
     device.run(rows(10), "quiet")
     device.restart(most_bytes=50_000)
@@ -389,6 +400,7 @@ def test_a_full_store_keeps_the_newest_readings_and_those_of_a_quiet_machine(dev
     assert device.path.stat().st_size < 80_000
 
 
+@pytest.mark.long
 def test_a_corrupt_store_is_replaced(device: Device, caplog: pytest.LogCaptureFixture) -> None:
     device.store.close()
     device.path.write_bytes(b"junk" * 2000)
@@ -397,6 +409,7 @@ def test_a_corrupt_store_is_replaced(device: Device, caplog: pytest.LogCaptureFi
     assert (len(device.examples()), "are lost" in caplog.text) == (3, True)
 
 
+@pytest.mark.long
 def test_a_clock_that_jumps_erases_nothing_at_once_and_never_an_open_alarm(watching: Device) -> None:
     watching.run(rows(WINDOW) * FAULT)
     watching.run(rows(1), "p2")
@@ -416,6 +429,7 @@ def test_a_sensor_stays_stuck_after_its_last_change_has_expired(watching: Device
     assert watching.run(values[:1])["state"] == "stuck"
 
 
+@pytest.mark.long
 def test_a_machine_that_the_owner_forgets_leaves_the_store_and_the_release(watching: Device) -> None:
     watching.run(rows(1), "typo")
     watching.calibrate()
@@ -425,6 +439,7 @@ def test_a_machine_that_the_owner_forgets_leaves_the_store_and_the_release(watch
     assert list(watching.store.machines()) == list(watching.current.latest().about["machines"]) == ["p1"]
 
 
+@pytest.mark.long
 def test_an_unreadable_state_is_reported_and_keeps_its_alarm_until_the_repair(watching: Device, caplog) -> None:
     watching.run(rows(20, seed=1) * FAULT)
     watching.collector.save(watching.now)
@@ -485,6 +500,7 @@ def test_a_detectors_results_have_the_same_keys_in_every_state(device: Device) -
     assert {tuple(each) for each in results} == {keys}
 
 
+@pytest.mark.long
 def test_only_the_three_longest_alarms_stay_out_of_training_and_an_open_one_is_among_them(watching: Device) -> None:
     for count, flow in ((30, 1.06), (10, 0.94), (40, 1.12)):
         assert watching.run(rows(count, seed=count) * [flow, 1])["alarm"]

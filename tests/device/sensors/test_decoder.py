@@ -153,6 +153,7 @@ RECORDS = st.dictionaries(st.sampled_from(["id", "line", "tags"]), TEXTS | st.fi
 CONDITIONS = st.dictionaries(FIELDS, TEXTS | st.sampled_from([ANY_VALUE, "+", "x/+"]), max_size=3)
 
 
+@pytest.mark.long
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.lists(CONDITIONS, min_size=1, max_size=4))
 @settings(derandomize=True, max_examples=60)
 def test_indexed_batch_selects_and_counts_like_a_test_of_every_record(records, conditions):

@@ -130,6 +130,7 @@ def test_the_sensors_broker_may_need_tls_and_a_password(tmp_path: Path, fleet_pk
         running.stop()
 
 
+@pytest.mark.long_cases
 @pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("limit", ["retain_available false", "max_qos 0"])
 def test_check_names_a_broker_that_refuses_the_will(tmp_path: Path, fleet_pki: FleetPki, limit: str) -> None:

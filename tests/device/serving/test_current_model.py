@@ -119,6 +119,7 @@ def test_released_file_runs_in_a_plain_tflite_interpreter(agent: Agent) -> None:
     np.testing.assert_allclose(found, scores[:1], rtol=1e-5)
 
 
+@pytest.mark.long
 def test_predict_is_thread_safe_while_versions_change(agent: Agent) -> None:
     scores = {seed: agent.release(seed) for seed in (1, 2, 3)}
     model = CurrentModel(agent.directory)
@@ -162,6 +163,7 @@ def test_predict_on_a_pytorch_release_requires_the_module_argument(agent: Agent,
         model.predict(EXAMPLES)
 
 
+@pytest.mark.long
 def test_current_model_imports_no_device_agent_modules(agent: Agent) -> None:
     agent.release(1)
     program = (

@@ -84,6 +84,7 @@ def test_released_file_has_the_suffix_of_its_format(tmp_path: Path) -> None:
     assert not (tmp_path / "release" / "previous.tflite").is_symlink()
 
 
+@pytest.mark.long
 def test_concurrent_reader_always_sees_a_consistent_release(tmp_path: Path) -> None:
     release = ReleaseDirectory(tmp_path / "release")
     release.put(model(tmp_path, 1), b"card", about(1))
@@ -172,6 +173,7 @@ def open_directory() -> Iterator[Path]:
         yield Path(name)
 
 
+@pytest.mark.long_cases
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a second user")
 @pytest.mark.parametrize("task", ["", "camera"])
 def test_release_group_can_read_the_release_but_no_other_state(open_directory: Path, task: str) -> None:

@@ -186,6 +186,7 @@ def test_full_store_counts_new_examples_and_never_holds_out_trained_ones(tmp_pat
     assert len(trained) > 700
 
 
+@pytest.mark.long
 def test_running_device_trains_on_examples_added_by_the_application(site: Site) -> None:
     examples, rng = Examples(site.directory / "examples"), np.random.default_rng(1)
     site.publish_model()

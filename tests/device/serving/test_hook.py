@@ -29,18 +29,21 @@ def run(caplog: pytest.LogCaptureFixture) -> Callable[..., str]:
     return run
 
 
+@pytest.mark.long
 def test_hook_output_and_exit_status_are_logged(run: Callable[..., str]) -> None:
     assert "on_model: done: value and an error" in run("echo $NAME and; echo an error >&2").replace("\n", " ")
     assert "on_model: exit status 3" in run("exit 3")
     assert "on_model: ended by signal 15" in run("kill $$")
 
 
+@pytest.mark.long
 def test_only_the_tail_of_long_hook_output_is_logged(run: Callable[..., str]) -> None:
     said = run("i=0; while [ $i -lt 20000 ]; do echo line $i; i=$((i+1)); done")
     assert "line 19999" in said
     assert len(said) < 3000
 
 
+@pytest.mark.long
 def test_hook_is_killed_with_its_children_on_timeout(run: Callable[..., str], tmp_path: Path) -> None:
     said = run(f"sleep 1000 & echo $! > {tmp_path}/child; wait", seconds=0.3)
     assert "on_model: killed after 0.3 s. Raise release.on_model_seconds if it needs more time" in said
@@ -57,6 +60,7 @@ def test_hook_is_killed_with_its_children_on_timeout(run: Callable[..., str], tm
     wait_until(is_dead)
 
 
+@pytest.mark.long
 def test_hook_does_not_wait_for_its_background_process(run: Callable[..., str]) -> None:
     assert "on_model: done: started" in run("sleep 5 & echo started")
 
@@ -73,6 +77,7 @@ def test_hook_does_not_inherit_the_blocked_signals_of_the_agent(run: Callable[..
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
+@pytest.mark.long
 def test_only_the_latest_of_several_queued_hook_runs_executes(tmp_path: Path) -> None:
     """The first runs until the last was asked for."""
     ended: queue.Queue[int] = queue.Queue()

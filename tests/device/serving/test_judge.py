@@ -64,6 +64,7 @@ def test_first_release_judges_until_another_passes_a_comparison(device: Device) 
     assert len(list((device.directory / "judge").iterdir())) == 2
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("per_class", [0, 4])
 def test_release_that_meets_too_few_examples_does_not_replace_the_judge(device: Device, per_class: int) -> None:
     device.write_data(per_class)
@@ -101,6 +102,7 @@ def test_release_that_is_withdrawn_during_its_check_never_judges(device: Device)
     assert (device.harness.about["version"], device.judge) == (5, None)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "forced",
     [{"version": 3}, {"version": 6, "rollback": 6}, {"version": 6, "signer": b"new key"}],

@@ -65,6 +65,7 @@ def test_released_ssd_answers_through_its_post_processing_operator(tmp_path) -> 
     assert boxes[0] == pytest.approx([0, 0.75, 0.25, 1], abs=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("weights", [np.abs, lambda weights: -np.abs(weights)], ids=["false boxes", "no boxes"])
 def test_version_with_a_far_lower_f1_is_held_back(tmp_path, weights) -> None:
     device = trained_device(tmp_path, "ssd")
@@ -96,6 +97,7 @@ def test_release_of_an_ssd_describes_its_objects_with_the_keys_that_older_applic
     assert not device.about["objects"].keys() & {"grid", "has_objectness"}
 
 
+@pytest.mark.long
 def test_personal_layers_of_an_object_detector_are_written_back(tmp_path) -> None:
     device = ReleaseHarness(tmp_path, options={"personal": PersonalConfig()})
     assert device.offer(1, model().data, model().card).personal.startswith("in use")

@@ -49,6 +49,7 @@ def device(tmp_path) -> ReleaseHarness:
     return ReleaseHarness(tmp_path)
 
 
+@pytest.mark.long
 def test_releases_are_checked_and_run_through_the_trainable_file(device, too_new) -> None:
     assert device.offer(1, too_new.data, too_new.card).version == 1
     second = changed(too_new, lambda weights: weights * np.float32(1.02))
@@ -60,6 +61,7 @@ def test_releases_are_checked_and_run_through_the_trainable_file(device, too_new
     assert device.offer(3, changed(too_new, np.zeros_like), too_new.card).held_back == HeldBack.WORSE
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("is_imported", [True, False])
 @pytest.mark.parametrize("signer", [b"", b"new key"])
 def test_release_that_loads_is_never_replaced_by_one_that_does_not(
@@ -80,6 +82,7 @@ def test_release_that_loads_replaces_one_that_does_not(device, loadable, too_new
     assert "original_error" not in device.about
 
 
+@pytest.mark.long
 def test_rollback_reaches_a_release_that_does_not_load_only_from_another_such_release(
     device, loadable, too_new
 ) -> None:

@@ -111,6 +111,7 @@ class ReleaseHarness:
         return about
 
 
+@pytest.mark.long
 def test_latest_version_is_released_with_metadata_and_metric(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
@@ -135,6 +136,7 @@ def test_named_weights_without_a_graph_are_released_if_they_are_finite(tmp_path:
     assert harness.offer(2, with_weights(np.full(CARD.parameters, np.inf)), card).held_back == HeldBack.NOT_FINITE
 
 
+@pytest.mark.long
 def test_inference_only_model_is_evaluated_and_released(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
@@ -144,6 +146,7 @@ def test_inference_only_model_is_evaluated_and_released(tmp_path: Path, trained:
     assert harness.about["metric"]["value"] > 0.9
 
 
+@pytest.mark.long
 def test_a_much_worse_version_is_held_back_until_a_good_one_comes(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
@@ -157,6 +160,7 @@ def test_a_much_worse_version_is_held_back_until_a_good_one_comes(tmp_path: Path
     assert harness.about["version"] == 9
 
 
+@pytest.mark.long
 def test_only_a_version_from_the_same_coordinator_key_holds_a_release_back(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
@@ -395,6 +399,7 @@ def test_equal_versions_are_rarely_held_back_by_chance() -> None:
             assert held <= 10, (examples, metric)
 
 
+@pytest.mark.long
 def test_device_reports_a_held_back_version_to_its_gateway(site: Site) -> None:
     site.thread()
     site.publish_model()
@@ -410,6 +415,7 @@ def test_device_reports_a_held_back_version_to_its_gateway(site: Site) -> None:
     assert status["release"]["version"] == 1
 
 
+@pytest.mark.long
 def test_restarted_device_reports_held_back_status_until_it_rechecks(site: Site) -> None:
     DeviceStore(site.directory / "state").close()
     earlier = StatusFile(site.directory / "state" / "status.json", device="d-1", software="test")
@@ -422,6 +428,7 @@ def test_restarted_device_reports_held_back_status_until_it_rechecks(site: Site)
     site.gateway.wait(lambda: not site.gateway.presence["d-1"].held_back)
 
 
+@pytest.mark.long
 def test_device_with_a_privacy_ledger_reports_held_back_status_only_locally(site: Site) -> None:
     store = DeviceStore(site.directory / "state")
     store.debit(site.device.certificate.fleet, PrivacySpending(participations=1, most=5))
@@ -445,6 +452,7 @@ def test_older_version_is_compared_in_a_canary_release_but_not_in_a_rollback(tmp
     assert harness.offer(1, DIGITS.data, fraction=1.0) == ReleaseState(1)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("rollback", "used"), [(0, 7), (7, 7), (8, 9), (9, 9)])
 def test_rollback_replaces_a_better_version_that_predates_it(
     tmp_path: Path, trained: Any, rollback: int, used: int
@@ -456,6 +464,7 @@ def test_rollback_replaces_a_better_version_that_predates_it(
     assert harness.offer(9, DIGITS.data, rollback=rollback).version == used
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("fraction", [0.5, 1.0])
 @pytest.mark.parametrize(("withdrawn", "used"), [((6, 8), 7), ((7,), 9)])
 def test_later_release_replaces_a_better_version_only_if_it_lists_it_as_withdrawn(

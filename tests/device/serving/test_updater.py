@@ -33,6 +33,7 @@ def wait_received(site: Site, version: int) -> None:
     site.gateway.wait(lambda: "d-1" in site.gateway.presence and site.gateway.presence["d-1"].release == version)
 
 
+@pytest.mark.long
 def test_applications_use_the_release_while_training_uses_the_latest_version(site: Site) -> None:
     first = release_of(site.manifest, decided=1)
     stop = site.thread()
@@ -66,6 +67,7 @@ def test_applications_use_the_release_while_training_uses_the_latest_version(sit
     assert released(site) == MODEL.data
 
 
+@pytest.mark.long
 def test_canary_release_for_the_devices_labels_reaches_its_applications(site: Site) -> None:
     latest, _, file = next_version(site, 0.01)
     whole, blobs = manifest_of(file, CARD, version=2, sha256=latest.sha256)
@@ -76,6 +78,7 @@ def test_canary_release_for_the_devices_labels_reaches_its_applications(site: Si
     assert released(site) == file
 
 
+@pytest.mark.long
 def test_release_records_the_coordinator_key_that_signed_it(site: Site) -> None:
     """Otherwise the device could not tell a new key's first release, which must replace a thief's version."""
     publish(site, site.manifest, release_of(site.manifest, decided=1), blobs=site.blobs)
@@ -85,6 +88,7 @@ def test_release_records_the_coordinator_key_that_signed_it(site: Site) -> None:
     assert about["signer"] == site.fleet.coordinator.certificate.key_id.hex()
 
 
+@pytest.mark.long
 def test_a_device_fetches_a_release_that_it_has_missed(site: Site) -> None:
     """It comes to the fleet when version 2 is the latest."""
     latest, _, file = next_version(site, 0.01)
@@ -97,6 +101,7 @@ def test_a_device_fetches_a_release_that_it_has_missed(site: Site) -> None:
     assert released(site) == MODEL.data
 
 
+@pytest.mark.long
 def test_rolled_back_release_does_not_block_the_next_release(site: Site) -> None:
     """The file of the first one never arrives."""
     gone, _, _ = next_version(site, 0.01)
@@ -110,6 +115,7 @@ def test_rolled_back_release_does_not_block_the_next_release(site: Site) -> None
     assert released(site) == MODEL.data
 
 
+@pytest.mark.long
 def test_release_file_with_a_mismatched_hash_is_rejected(site: Site) -> None:
     wrong = dataclasses.replace(release_of(site.manifest, decided=1), version=5, sha256=bytes(32))
     publish(site, site.manifest, wrong, blobs=site.blobs)
@@ -130,6 +136,7 @@ def test_the_status_names_the_release_after_a_restart_without_a_broker(site: Sit
     assert site.wait_status(lambda s: s["pid"] == process.pid)["release"]["version"] == 1
 
 
+@pytest.mark.long
 def test_applications_keep_their_model_if_the_fleet_offers_no_release(site: Site) -> None:
     site.thread()
     publish(site, site.manifest, release_of(site.manifest, decided=1), blobs=site.blobs)
@@ -141,6 +148,7 @@ def test_applications_keep_their_model_if_the_fleet_offers_no_release(site: Site
     assert released(site) == MODEL.data
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holds_back", [False, True])
 def test_the_received_release_does_not_reveal_a_holdback(
     site: Site, monkeypatch: pytest.MonkeyPatch, holds_back: bool

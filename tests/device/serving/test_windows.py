@@ -9,6 +9,7 @@ from fleetfed.device import Windows
 from fleetfed.shared.errors import ConfigError
 
 
+@pytest.mark.long
 @given(size=st.integers(1, 9), step=st.integers(1, 12), cuts=st.lists(st.integers(0, 40)))
 @example(size=1, step=1, cuts=[0])
 @example(size=5, step=2, cuts=[8, 8, 21])

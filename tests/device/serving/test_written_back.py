@@ -42,6 +42,7 @@ def released(device: ReleaseHarness) -> bytes:
     return (device.released / "model.tflite").read_bytes()
 
 
+@pytest.mark.long
 def test_each_release_is_written_back_once_and_a_rollback_gives_the_original(device, built) -> None:
     assert released(device) == ORIGINAL
     second = changed(built, lambda weights: weights * np.float32(1.02))
@@ -70,6 +71,7 @@ def test_version_that_is_bad_only_after_the_write_back_is_held_back(device, buil
     assert released(device) == ORIGINAL
 
 
+@pytest.mark.long
 def test_file_with_a_loop_is_released_in_its_own_form(tmp_path) -> None:
     original = deployed.loop_model("lstm")
     built = imported(original)
@@ -83,6 +85,7 @@ def test_file_with_a_loop_is_released_in_its_own_form(tmp_path) -> None:
     assert run_as_application(released(device), x) == pytest.approx(Model(second, built.card).infer(x), abs=1e-5)
 
 
+@pytest.mark.long
 def test_failed_write_back_keeps_the_release_and_names_the_cause(device, built) -> None:
     state = device.offer(2, changed(built, lambda weights: -weights - 1), built.card)
     assert (state.version, state.held_back) == (1, HeldBack.NOT_WRITTEN_BACK)
@@ -90,6 +93,7 @@ def test_failed_write_back_keeps_the_release_and_names_the_cause(device, built) 
     assert released(device) == ORIGINAL
 
 
+@pytest.mark.long
 def test_model_with_a_new_head_is_released_as_the_trainable_file(tmp_path) -> None:
     built, device = imported(ORIGINAL, classes=3), ReleaseHarness(tmp_path)
     device.offer(1, built.data, built.card)
@@ -120,6 +124,7 @@ def test_personal_layers_are_written_back_and_can_be_removed_again(tmp_path, bui
     assert released(device) == ORIGINAL
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("has_custom_operator", [False, True])
 def test_file_that_trains_up_to_an_inner_tensor_is_released_whole(tmp_path, has_custom_operator) -> None:
     graph, x = perceptron(5, 4, 4, 4, 3), numbers(2, 5)
@@ -133,6 +138,7 @@ def test_file_that_trains_up_to_an_inner_tensor_is_released_whole(tmp_path, has_
     assert CurrentModel(device.released).predict(x) == pytest.approx(Model(built.data, built.card).infer(x), abs=1e-5)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("ending", [Operator.SOFTMAX, Operator.LOGISTIC])
 def test_file_with_several_outputs_is_scored_by_the_loss_of_its_training(ending) -> None:
     graph, x = perceptron(5, 3, ending=ending), numbers(6, 5)

@@ -177,6 +177,7 @@ def test_rounds_of_an_untrusted_coordinator_stay_spent_but_block_no_later_round(
     again.close()
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(
     asks=st.lists(st.tuples(st.integers(1, 30), st.integers(1, 5), st.integers(1, 5)), max_size=40),
@@ -202,6 +203,7 @@ def test_participations_never_violate_plan_or_policy_limits(
         rounds.append(round_)
 
 
+@pytest.mark.long
 @settings(max_examples=50, deadline=None)
 @given(
     asks=st.lists(

@@ -75,6 +75,7 @@ def test_each_device_has_few_false_alarms_and_finds_faults(tmp_path: Path, train
     assert 0.001 < release(tmp_path, trained, anomaly_margin=1).anomaly(new).is_anomaly.mean() < 0.025
 
 
+@pytest.mark.long
 def test_personal_layers_get_their_own_threshold(tmp_path: Path) -> None:
     Examples(tmp_path).extend(normal(1000, seed=2))
     current = release(tmp_path, model("autoencoder").file, personal=PersonalConfig(batches=100))
@@ -117,6 +118,7 @@ def test_the_threshold_is_the_conformal_quantile(examples: int, threshold: int |
     assert (found and found["threshold"]) == threshold
 
 
+@pytest.mark.long
 def test_a_standardizing_model_has_errors_and_threshold_in_standard_deviations(tmp_path: Path, trained: bytes) -> None:
     std = (0.01, 1.0, 1.0, 1.0, 1.0, 100.0)
     card = replace(CARD, inputs=(replace(CARD.inputs[0], mean=(0.0,) * 6, std=std),))

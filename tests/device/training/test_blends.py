@@ -84,6 +84,7 @@ def test_added_class_is_learned_and_leaves_the_inputs_of_absent_classes() -> Non
     assert taken[0] < min(0.05, taken[1] / 2)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("ending", [Operator.SOFTMAX, Operator.LOGISTIC], ids=["one label", "several"])
 def test_blends_come_from_the_old_classes_and_deny_the_added_one(tmp_path, ending) -> None:
     built, y = imported(perceptron(5, 3, ending=ending), add_classes=1), np.array([0, 3, 2, 1, 3, 0])
@@ -181,6 +182,7 @@ def test_blend_that_the_model_rejects_does_not_cost_the_others_of_its_batch(tmp_
     assert logits == pytest.approx(model.infer(blends), abs=1e-5)
 
 
+@pytest.mark.long
 def test_short_and_hurried_training_still_finds_a_usable_blend(tmp_path) -> None:
     built, x, y = with_roots(12), np.abs(numbers(30, 12)), np.arange(30) % 3
     for seed in range(5):
@@ -210,6 +212,7 @@ def test_device_without_time_answers_one_batch_and_a_cancelled_one_none(tmp_path
         blender_of(MODEL, tmp_path, *digits(0, 30), cancelled=lambda: True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_live", "expected"), [(True, 16), (False, 11)])
 def test_batch_normalization_learns_its_statistics_without_blends(tmp_path, is_live, expected) -> None:
     built = imported(DIGITS_INT8.read_bytes(), examples=digits(0, 16)[0])

@@ -68,6 +68,7 @@ def test_only_new_files_are_decoded_and_the_cache_is_bounded(tmp_path: Path, mon
     assert (read(), len(list(cache.iterdir()))) == (([26, 27, 28, 29], 8), 8)
 
 
+@pytest.mark.long
 def test_idle_device_deletes_the_copy_of_a_deleted_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caches, "SWEEP_INTERVAL_SECONDS", 0.02)
     photograph(site.directory, 1, 2, 3)
@@ -78,6 +79,7 @@ def test_idle_device_deletes_the_copy_of_a_deleted_file(site: Site, monkeypatch:
     site.gateway.wait(lambda: len(list(cache.iterdir())) == 2)
 
 
+@pytest.mark.long
 def test_idle_device_deletes_the_features_of_forgotten_examples(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caches, "STORE_SWEEP_INTERVAL_SECONDS", 0.02)
     site.thread(text='[data]\npath = "examples"')
@@ -146,6 +148,7 @@ def train_on(source: Path, state: Path) -> None:
     pretrained.trainer(state, path=source).train(pretrained.task(source.parent))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("name", "expected"), [("photos", 8), ("own.npz", 4), ("own.store", 4)])
 def test_deleting_the_whole_source_deletes_every_copy(site: Site, name: str, expected: int) -> None:
     source, state = site.directory / name, site.directory / "state"

@@ -92,6 +92,7 @@ def trainer_words(work: TrainingJob, trainer: Fixed) -> Any:
     return update.body[-update.meta_words :]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("trains", [True, False])
 @pytest.mark.parametrize("metric", [Metric.LOSS, Metric.F1])
 @pytest.mark.parametrize("is_same_file", [True, False])

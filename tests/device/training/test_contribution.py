@@ -133,6 +133,7 @@ def test_a_device_without_held_out_examples_declines_only_a_secure_evaluation() 
     assert evaluation().make_update(WithoutHoldout(None), lambda: False).dimension == 0
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("ratio", [1, 3, 30])
 def test_coarse_clips_make_a_sum_no_closer_to_its_largest_update(ratio: float) -> None:
     deltas = np.random.default_rng(0).normal(0, 0.01 / ratio, (5, CARD.parameters)).astype(np.float32)

@@ -23,6 +23,7 @@ def publish(site: Site, model: BuiltModel, version: int) -> None:
     site.publish_model()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("as_release", [False, True])
 def test_another_graph_under_a_known_card_is_rejected(site: Site, as_release: bool) -> None:
     site.thread()

@@ -78,6 +78,7 @@ def bits(trained: Trained) -> dict[str, Any]:
     return asdict(trained) | {"delta": trained.delta.tobytes()}
 
 
+@pytest.mark.long
 def test_failed_call_is_retried_and_result_matches_local_training(server: FunctionServer) -> None:
     server.fail(503, "die", 429, "garbage")
     there, here = remote(server), local(server.data)
@@ -99,6 +100,7 @@ def without_evaluate(_: DeviceConfig) -> Fixed:
     return Fixed(training_jobs.trained())
 
 
+@pytest.mark.long
 def test_function_that_cannot_evaluate_trains_without_a_comparison(
     server: FunctionServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

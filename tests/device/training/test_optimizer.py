@@ -60,6 +60,7 @@ def test_plan_training_settings_map_to_the_optimizer_rule(name: Name, rule: Opti
     ) == replace(rule, weight_decay=0.1, live_statistics=False, proximal=0.5)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("rule", RULES)
 def test_restored_optimizer_state_matches_uninterrupted_training(tmp_path: Path, rule: Optimizer) -> None:
     through, first, second, anew = fresh(), fresh(), fresh(), fresh()

@@ -80,6 +80,7 @@ def test_global_model_is_released_when_personalization_is_not_usable(
     assert why in device.states[0].personal
 
 
+@pytest.mark.long
 def test_active_round_delays_personalization_but_not_the_release(tmp_path: Path) -> None:
     device = OneDevice(tmp_path)
     first = device.offer(1).fleet_model.read_bytes()
@@ -91,6 +92,7 @@ def test_active_round_delays_personalization_but_not_the_release(tmp_path: Path)
     assert previous.fleet_model.read_bytes() == first, "a rollback needs no download"
 
 
+@pytest.mark.long
 def test_changed_personalization_settings_apply_after_a_restart(tmp_path: Path) -> None:
     device = OneDevice(tmp_path)
     device.offer(1)

@@ -66,6 +66,7 @@ def test_rehearsed_examples_change_neither_weight_nor_counts_nor_scores() -> Non
     assert (rehearsed["agreement"], without.get("agreement")) == (1, None)
 
 
+@pytest.mark.long
 def test_rehearsed_examples_do_not_count_toward_a_devices_minimum() -> None:
     with pytest.warns(UserWarning, match="too_few_examples"):
         train(model(rehearse=True), 1, [digit_pictures(0, 5)] * 2, minimum_examples=20, policy={"minimum_examples": 20})
@@ -105,6 +106,7 @@ def test_sigmoids_added_classes_and_sample_weights_can_be_rehearsed(units, endin
     assert history[1]["agreement"] > 0.7
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -120,6 +122,7 @@ def test_impossible_rehearsal_is_rejected(options, message) -> None:
         imported(perceptron(5, 3, ending=Operator.SOFTMAX), **{"examples": numbers(20, 5), "rehearse": True} | options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", [{"training": 52}, {"dtype": "object"}])
 def test_card_whose_examples_do_not_match_their_bytes_is_rejected(change) -> None:
     card = model(rehearse=True).card

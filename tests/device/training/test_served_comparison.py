@@ -58,6 +58,7 @@ def comparing(metric, **fields):
     return AnalyticsQuery(compare=ComparisonQuery(version=1, sha256=bytes(32), metric=metric), **fields)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("metric", [Metric.BALANCED_ACCURACY, Metric.F1])
 def test_all_three_scores_are_those_of_a_plain_runtime(tmp_path, built, metric):
     trainer, card = trainer_of(tmp_path, *digits(0, 600, shift=1)), built.card
@@ -79,6 +80,7 @@ def test_all_three_scores_are_those_of_a_plain_runtime(tmp_path, built, metric):
         assert scores == pytest.approx([recall_score(y, each, average="macro") for each in answers])
 
 
+@pytest.mark.long
 def test_the_original_is_scored_only_on_request(tmp_path, built):
     trainer = trainer_of(tmp_path, *digits(0, 60))
     result = evaluate(tmp_path, trainer, built.card, [built.data] * 2, comparing(Metric.BALANCED_ACCURACY))

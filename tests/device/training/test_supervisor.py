@@ -262,6 +262,7 @@ class Trainer:
 """
 
 
+@pytest.mark.long
 def test_tasks_train_sequentially_and_waiting_does_not_use_the_time_budget(tmp_path: Path) -> None:
     (tmp_path / "takes_turns.py").write_text(TAKES_TURNS)
     slow, quick = tmp_path / "slow", tmp_path / "quick"

@@ -126,6 +126,7 @@ def test_delta_equals_the_weight_change_and_the_model_file_is_unchanged(files: P
     assert len(training) == 85
 
 
+@pytest.mark.long
 def test_proximal_term_reduces_the_delta_norm(files: Path) -> None:
     trainer = TfliteTrainer(settings(files))
     free = trainer.train(task(files, epochs=5, momentum=0.0)).delta
@@ -209,6 +210,7 @@ def test_the_example_sensor_fits_the_wrist_model(files: Path, monkeypatch: pytes
 # --- A trainer of one's own -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_memory_trim_does_not_change_training_results(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory._is_saving_memory, "is_set", lambda: True)
     trainer = TfliteTrainer(settings(files))
@@ -219,6 +221,7 @@ def test_memory_trim_does_not_change_training_results(files: Path, monkeypatch: 
     assert peak_mb() > 10
 
 
+@pytest.mark.long
 def test_a_plan_decides_whether_the_optimizers_state_outlives_the_round(files: Path) -> None:
     trainer, state = TfliteTrainer(settings(files)), files / "optimizer.bin"
     first = trainer.train(task(files, keep_state=True)).delta

@@ -75,6 +75,7 @@ def test_changed_rhythm_scores_high_in_a_channel_that_drifts_on_the_first_day() 
     assert score(entry, np.tile([[90, 10], [120, 10]], (WINDOW // 2, 1))) > 1
 
 
+@pytest.mark.long
 def test_trend_in_more_than_a_day_of_history_does_not_widen_the_limits() -> None:
     count = int(DAY_SECONDS) + 1000
     entry = calibrated(rows(count) + np.linspace([0, 0], [10, 0], count))

@@ -45,6 +45,7 @@ def frames(gateway: GatewayHarness, verb: Verb) -> set[bytes]:
     return set(gateway.above.on(gateway.upstream.up(MemberKind.GATEWAY, gateway.name, verb)))
 
 
+@pytest.mark.long
 async def test_round_completes_with_a_gateway_crash_after_every_step(gateway: GatewayHarness) -> None:
     fleet = gateway.fleet
     gateway.settled = fleet.now + 500
@@ -287,6 +288,7 @@ async def test_update_of_a_revoked_device_is_removed_before_the_proposal(gateway
     assert np.array_equal(gateway.total(), fleet.values(1) + fleet.values(2))
 
 
+@pytest.mark.long
 async def test_large_models_are_decoded_off_the_loop_with_the_same_result(tmp_path: Path) -> None:
     fleet = SignedFleet(policy=UNRESTRICTED_POLICY, sizes=(300_000, 10))
     gateway = GatewayHarness(fleet, tmp_path / "state")

@@ -306,6 +306,7 @@ async def test_update_trained_on_another_model_is_rejected(scene: Scene) -> None
     await scene.rejected(RejectReason.WRONG_MODEL)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "change",
     [
@@ -441,6 +442,7 @@ async def test_update_beyond_the_cohort_size_is_rejected_as_cohort_full(gateway:
     assert gateway.rejections.snapshot() == {"cohort_full": 1}
 
 
+@pytest.mark.long
 async def test_partial_messages_cannot_exceed_the_memory_budget(fleet: SignedFleet, tmp_path: Path) -> None:
     fleet.sizes = (400_000,)
     fleet.bits = 16
@@ -522,6 +524,7 @@ async def test_plan_whose_lanes_could_overflow_is_rejected(gateway: GatewayHarne
     assert gateway.rejections.snapshot() == {"wrong_shape": 1}
 
 
+@pytest.mark.long
 async def test_decline_flood_is_rate_limited_without_affecting_other_devices(scene: Scene) -> None:
     gateway = scene.gateway
     decline = gateway.fleet.decline(DEVICE, scene.plan, scene.hash)

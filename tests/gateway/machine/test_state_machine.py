@@ -454,6 +454,7 @@ def test_a_device_that_comes_back_is_awaited_in_the_same_round() -> None:
     assert site.machine.round.answered == 10
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("goodbye", [MemberState.LOST, MemberState.DISCONNECTED, None])
 def test_device_in_a_restart_loop_delays_at_most_7_of_32_rounds(goodbye: MemberState | None) -> None:
     site, session = Site(*TEN), 1

@@ -80,6 +80,7 @@ def test_backward_clock_jump_does_not_delay_the_device_list() -> None:
     assert listing.next_deadline() == NOW + 1_000
 
 
+@pytest.mark.long
 def test_truncated_device_list_puts_devices_with_problems_first() -> None:
     _, listing = site(limits.MAX_DEVICES_LISTED_UPSTREAM + 10)
     everybody = {

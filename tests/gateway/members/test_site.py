@@ -191,6 +191,7 @@ _SAID = st.builds(
 )
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, 4) | st.tuples(st.sampled_from("ab"), st.none() | _SAID), max_size=20))
 def test_revoked_members_are_never_invited_in_any_event_order(
     steps: list[int | tuple[str, Presence | None]],

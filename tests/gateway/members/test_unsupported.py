@@ -12,6 +12,7 @@ from fleetfed.shared.wire.topics import MemberKind, Verb
 UNSUPPORTED = "fleetfed-device 0.4.0"
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("software", [VERSION, "{}.{}.0".format(*PREVIOUS_VERSION), "99.0.0", "", "custom"])
 async def test_other_versions_take_part(gateway, software):
     gateway.present("d-0", software=software)

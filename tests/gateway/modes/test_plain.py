@@ -70,6 +70,7 @@ async def test_an_update_with_an_outlying_norm_is_left_out_and_named(gateway: Ga
     assert np.array_equal(await revealed(gateway, hash), np.delete(matrix, 3, axis=0).sum(axis=0, dtype=np.int64))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("rule", [Robust.TRIMMED_MEAN, Robust.MEDIAN])
 @pytest.mark.parametrize("on_disk", [False, True])
 async def test_robust_aggregation_rule_replaces_the_plain_sum(

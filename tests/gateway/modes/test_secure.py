@@ -93,6 +93,7 @@ async def test_gateway_contribution_is_added_exactly_once_per_sum(
 # --- Order, repetition, absence --------------------------------------------------------------------------------------
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("seed", range(4))
 async def test_masked_sum_is_independent_of_message_order_and_duplicates(gateway: GatewayHarness, seed: int) -> None:
     rng = random.Random(seed)
@@ -252,6 +253,7 @@ async def withhold_the_childs_sum(tiers: TwoTiers, *committed_above: str) -> Non
     await tiers.top.quiet()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_coordinator_that_delays_a_childs_sum_gets_no_second_sum(tiers: TwoTiers, restarts: bool) -> None:
     await withhold_the_childs_sum(tiers, "d-0", "d-1", "d-2", "d-3", "d-4")
@@ -344,6 +346,7 @@ async def test_gateway_sees_only_uniformly_distributed_masked_words(fleet: Signe
     await gateway.close()
 
 
+@pytest.mark.long
 async def test_large_model_secure_round_reveals_the_correct_sum(fleet: SignedFleet, tmp_path: Path) -> None:
     fleet.sizes = (300_000, 10)
     gateway = GatewayHarness(fleet, tmp_path / "state")

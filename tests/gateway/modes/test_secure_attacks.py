@@ -230,6 +230,7 @@ def _nothing(_: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tuple[by
     return bytes(len(body)), tuple(bytes(SEALED_KEY_BYTES) for _ in boxes)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "change", [_flipped_body, _cut_tag, _flipped_box, _swapped_boxes, _of_another_header, _nothing]
 )

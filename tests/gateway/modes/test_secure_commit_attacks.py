@@ -309,6 +309,7 @@ async def test_revealed_round_cannot_be_reopened_by_another_plan(gateway: Gatewa
 # --- Nothing but that sum --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_no_message_before_the_commit_extracts_a_sum_or_an_update_body(gateway: GatewayHarness) -> None:
     """Return every kind of message, validly signed by the coordinator and by a gateway, on every subscribed topic."""
     site = await _proposed(gateway, 3)

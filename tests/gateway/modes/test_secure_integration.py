@@ -62,6 +62,7 @@ async def _answered(site: Site, coordinator: Peer, **secure: Any) -> tuple[Any, 
     return plan, message.header.hash, updates, header
 
 
+@pytest.mark.long_cases
 async def test_secure_round_completes_after_a_gateway_kill_before_the_commit(site: Site) -> None:
     fleet = site.fleet
     coordinator = await site.coordinator()
@@ -92,6 +93,7 @@ async def test_secure_round_completes_after_a_gateway_kill_before_the_commit(sit
     assert (status["mode"], status["aborted"]) == ("secure", "")
 
 
+@pytest.mark.long
 async def test_a_rejected_commit_shows_in_the_status(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     fleet = site.fleet
     coordinator = await site.coordinator()

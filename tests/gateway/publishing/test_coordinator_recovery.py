@@ -68,6 +68,7 @@ async def test_lost_recovery_offer_is_resent_only_on_request(gateway: GatewayHar
     assert await returned(gateway, HeldMessages.offer, HeldMessages.offer, lost=1) != {}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("signer", "changes", "is_returned"),
     [

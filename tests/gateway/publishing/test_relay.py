@@ -20,6 +20,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 from tests.gateway.scripted_site import Site
 
 
+@pytest.mark.long_cases
 async def test_chunk_lost_by_the_broker_is_republished_on_request(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
@@ -42,6 +43,7 @@ async def test_chunk_lost_by_the_broker_is_republished_on_request(site: Site, mo
     await eventually(lambda: len(watcher.heard[chunk]) == 3)
 
 
+@pytest.mark.long_cases
 async def test_a_new_model_replaces_the_old_ones_chunks(site: Site) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
@@ -62,6 +64,7 @@ async def test_a_new_model_replaces_the_old_ones_chunks(site: Site) -> None:
     assert watcher.last(topics[2]) != stale
 
 
+@pytest.mark.long_cases
 async def test_release_chunks_stay_retained_while_the_manifest_lists_the_release(site: Site) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
@@ -90,6 +93,7 @@ async def test_release_chunks_stay_retained_while_the_manifest_lists_the_release
     await eventually(lambda: watcher.last(topics[0]) == b"")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("decided", "signed_later", "is_relayed"),
     [((1,), False, False), ((1,), True, False), ((2,), False, False), ((2,), True, True), ((4,), False, True)],
@@ -119,6 +123,7 @@ async def test_manifest_of_the_same_version_cannot_undo_a_release_decision(
     assert gateway.relay.signed_manifest == (second if is_relayed else first)
 
 
+@pytest.mark.long_cases
 async def test_model_with_a_new_chunk_size_is_relayed_again(site: Site) -> None:
     north, coordinator = SiteTopics("demo", "north"), await site.coordinator()
     device = await site.peer("d-0", [f"{north.root}/b/#"])

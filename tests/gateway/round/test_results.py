@@ -152,6 +152,7 @@ async def test_results_are_published_after_a_missed_round_end_and_a_crash(gatewa
     assert published(gateway) == before, "the broker may have lost it"
 
 
+@pytest.mark.long
 async def test_receipt_is_resent_for_an_update_from_many_rounds_ago(gateway: GatewayHarness) -> None:
     _, updates = await accepted(gateway)
     for number in range(2, KEPT_ROUNDS + 1):

@@ -27,6 +27,7 @@ def _update(number: int, size: int = 10) -> Rows:
     ]
 
 
+@pytest.mark.long
 @given(st.lists(st.booleans(), max_size=80))
 def test_batch_mixing_updates_and_other_rows_stores_every_update(
     tmp_path_factory: pytest.TempPathFactory, kinds: list[bool]

@@ -27,6 +27,7 @@ def test_flatbuffer_round_trips_through_parse_and_encode():
     assert as_hashable(parse(encode(parse(data)))) == as_hashable(parse(data))
 
 
+@pytest.mark.long
 def test_infer_is_the_first_subgraph_and_no_subgraph_is_duplicated():
     model = parse(zoo.load("digits").data)
     assert [each.signatureKey for each in model.signatureDefs if each.subgraphIndex == 0] == [b"infer"]
@@ -34,6 +35,7 @@ def test_infer_is_the_first_subgraph_and_no_subgraph_is_duplicated():
     assert len(set(graphs)) == len(graphs)
 
 
+@pytest.mark.long
 def test_signatures_that_train_share_most_operators():
     model = parse(zoo.load("digits").data)
     graphs = {each.signatureKey: model.subgraphs[each.subgraphIndex] for each in model.signatureDefs}
@@ -41,6 +43,7 @@ def test_signatures_that_train_share_most_operators():
     assert len(set(descent) & set(adam)) > 0.7 * len(set(descent))
 
 
+@pytest.mark.long
 def test_batch_matmul_with_a_single_matrix_is_flattened_to_two_dimensions():
     model = parse(zoo.load("digits").data)
     products = [

@@ -41,6 +41,7 @@ def normalizing_model(shape):
     return assemble(data, card, program.initial_weights(), "float32"), values
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("live", [True, False])
 @pytest.mark.parametrize("shape", [(4, 4, 8), (7, 5, 6), (1, 13, 24), (2, 3, 130), (32, 32, 16)], ids=str)
 def test_gradients_match_numpy_however_many_pixels_share_a_line(shape, live):
@@ -63,6 +64,7 @@ def test_gradients_match_numpy_however_many_pixels_share_a_line(shape, live):
         assert np.linalg.norm(gradient[part] - wanted) < 2e-6 * np.linalg.norm(wanted)
 
 
+@pytest.mark.long
 def test_normalization_keeps_no_tensor_as_an_output_of_inference_or_training():
     built, _ = normalizing_model((32, 32, 16))
     signatures = schema.ModelT.InitFromPackedBuf(built.data).signatureDefs

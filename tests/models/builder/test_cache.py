@@ -83,6 +83,7 @@ def test_saved_model_is_built_again_if_it_or_the_settings_of_keras_have_changed(
     assert len(loaded) == 3
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("changed", "is_imported"),
     [

@@ -84,6 +84,7 @@ def test_only_loop_invariant_constants_are_removed_from_the_loop_state() -> None
         np.testing.assert_array_equal(Graph(graph.model, index).constant(tensor), numbers(3))
 
 
+@pytest.mark.long
 def test_variable_without_values_raises_config_error() -> None:
     model = parse(zoo.load("digits").data)
     (infer,) = (each for each in model.signatureDefs if each.signatureKey == b"infer")

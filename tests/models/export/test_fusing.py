@@ -13,6 +13,7 @@ from fleetfed.models.export.graph import Graph, Operator, parse
 from fleetfed.models.export.inference import make_inference_file
 
 
+@pytest.mark.long
 def test_exported_conv_and_dense_operators_have_constant_weights_and_fused_bias():
     graph = Graph(parse(make_inference_file(trained("digits")[0])), 0)
     products = list(graph.operators(Operator.CONV_2D, Operator.FULLY_CONNECTED))

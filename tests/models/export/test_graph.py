@@ -12,6 +12,7 @@ from fleetfed.models.export.graph import Graph, Operator, constants, parse, writ
 from fleetfed.models.export.inference import inference_card, make_inference_file
 
 
+@pytest.mark.long
 def test_exported_constants_are_16_byte_aligned():
     data, card = trained("wrist")
     small = make_inference_file(data)

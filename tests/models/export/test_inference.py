@@ -26,6 +26,7 @@ def test_inference_export_is_small_and_matches_the_trainable_model(name):
     assert len(small) < 4 * card.parameters + 10_000
 
 
+@pytest.mark.long
 def test_inference_export_runs_any_batch_size_without_signatures():
     data, card = trained("digits")
     interpreter = interpreter_of(make_inference_file(data))
@@ -39,6 +40,7 @@ def test_inference_export_runs_any_batch_size_without_signatures():
         assert np.allclose(interpreter.get_tensor(given["index"]), model.infer(x), atol=1e-5)
 
 
+@pytest.mark.long
 def test_exports_of_two_versions_share_a_layout_and_can_be_patched():
     (old, card), (new, _) = trained("digits", 1), trained("digits", 2)
     before, after = make_inference_file(old), make_inference_file(new)
@@ -51,6 +53,7 @@ def test_exports_of_two_versions_share_a_layout_and_can_be_patched():
     assert np.allclose(predict(bytes(patched), x), predict(after, x), atol=1e-3)
 
 
+@pytest.mark.long
 def test_inference_card_round_trips_and_loads_with_the_export():
     data, card = trained("digits")
     small = make_inference_file(data)
@@ -59,6 +62,7 @@ def test_inference_card_round_trips_and_loads_with_the_export():
         assert model.infer(np.zeros((1, *card.input_shape), np.float32)).shape == (1, 10)
 
 
+@pytest.mark.long
 def test_model_without_an_infer_signature_is_rejected():
     with pytest.raises(ConfigError, match="no `infer` signature"):
         make_inference_file(_without_signatures(trained("digits")[0]))

@@ -19,6 +19,7 @@ from fleetfed.shared.model.pixels import UNIT_PIXEL_RANGE, UNKNOWN_PIXEL_RANGE
 ORIGINAL = DIGITS_INT8.read_bytes()
 
 
+@pytest.mark.long
 def test_int8_file_takes_real_values_and_answers_as_the_original() -> None:
     built, (x, _) = imported(ORIGINAL), digits(600, 700)
     assert built.card.inputs[0].range == pytest.approx((0, 1))
@@ -26,10 +27,12 @@ def test_int8_file_takes_real_values_and_answers_as_the_original() -> None:
     assert np.abs(Model(built.data, built.card).infer(x) - run_as_application(ORIGINAL, x)).mean() < 0.003
 
 
+@pytest.mark.long
 def test_the_same_file_and_options_give_the_same_bytes() -> None:
     assert imported(ORIGINAL) == imported(ORIGINAL)
 
 
+@pytest.mark.long
 def test_examples_restore_a_normalization_that_changes_no_answer() -> None:
     x, _ = digits(0, 64)
     folded, restored = imported(ORIGINAL), imported(ORIGINAL, examples=x)
@@ -68,6 +71,7 @@ def sensor_classifier() -> bytes:
     return encode(write.graph.model)
 
 
+@pytest.mark.long
 def test_examples_give_a_sensor_model_no_normalization_but_are_rehearsed() -> None:
     graph, x = sensor_classifier(), numbers(64, 1, 32, 3)
     plain, rehearsing = imported(graph, examples=x), imported(graph, examples=x, rehearse=True)
@@ -77,6 +81,7 @@ def test_examples_give_a_sensor_model_no_normalization_but_are_rehearsed() -> No
     assert rehearsing.card.rehearsal is not None
 
 
+@pytest.mark.long
 def test_examples_in_a_smaller_unit_get_a_note() -> None:
     x, y = digits(0, 64)
     assert "check that the data uses the same unit" in " ".join(imported(ORIGINAL, examples=x / 255).notes)
@@ -101,6 +106,7 @@ def test_filters_of_very_different_lengths_learn_at_the_same_relative_rate() -> 
     assert moved.max() < 2 * moved.min()
 
 
+@pytest.mark.long
 def test_uniform_random_weights_get_a_higher_learning_rate_than_trained_ones() -> None:
     graph = perceptron(20, 20, 10)
     trained = imported(graph).card.optimizer
@@ -123,6 +129,7 @@ def test_last_layers_leave_a_frozen_base_whose_features_give_the_same_answers() 
     assert len(packed.data) - original < (len(built.data) - original) / 3
 
 
+@pytest.mark.long
 def test_autoencoder_with_a_frozen_base_keeps_its_input_as_the_target() -> None:
     built, x = imported(perceptron(400, 300, 8, 400), last_layers=1), numbers(40, 400)
     assert built.card.features
@@ -131,6 +138,7 @@ def test_autoencoder_with_a_frozen_base_keeps_its_input_as_the_target() -> None:
     assert run.history[0]["outcome"] == "committed"
 
 
+@pytest.mark.long
 def test_several_inputs_and_outputs_learn_their_own_tasks() -> None:
     graph = graph_of(1, 6)
     graph.body.tensors[0].name = "serving_default_shape:0"

@@ -37,6 +37,7 @@ def test_embedding_is_not_taken_for_classes(is_fused: bool, options: dict[str, A
         imported(normalized(16, is_fused=is_fused), **options)
 
 
+@pytest.mark.long
 def test_both_remedies_work() -> None:
     assert imported(normalized(16), classes=3).card.classes == 3
     assert imported(normalized(16), objective="regression").card.task is Task.REGRESSION

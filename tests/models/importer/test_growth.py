@@ -89,6 +89,7 @@ def test_class_that_one_device_has_arrives_in_the_int8_file_of_a_running_fleet(t
     assert np.mean(run_as_application(file, test).argmax(1) == labels) > 0.85
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("names", "is_ignored"), [("ab", True), ("abc", False), ("abcd", False)])
 def test_nearby_label_file_that_fits_neither_class_count_is_reported(tmp_path, names: str, is_ignored: bool) -> None:
     (tmp_path / "labels.txt").write_text("\n".join(names))

@@ -46,6 +46,7 @@ def test_class_cannot_be_added_to_an_autoencoder(ending: int | None) -> None:
         imported(perceptron(6, 3, 6, ending=ending), add_classes=1)
 
 
+@pytest.mark.long
 def test_classifier_with_as_many_classes_as_inputs_gets_another_class() -> None:
     assert imported(perceptron(6, 6, ending=Operator.SOFTMAX), add_classes=1).card.classes == 7
     assert imported(perceptron(6, 6), add_classes=1, objective="classification").card.classes == 7

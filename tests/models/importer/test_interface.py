@@ -9,6 +9,7 @@ from fleetfed.shared.model.card import Task
 LABELS, FRACTIONS, NOTHING = np.arange(6) % 3, np.full((6, 3), 0.5), np.empty((6, 0))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("units", "ending", "options", "expected"),
     [
@@ -41,6 +42,7 @@ def test_reconstruction_of_another_shape_is_rejected() -> None:
         imported(perceptron(5, 3), objective="reconstruction")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("units", "ending", "y", "task"),
     [(1, None, LABELS % 2, "regression"), (4, Operator.LOGISTIC, None, "multi_label"), (5, None, None, "autoencoder")],

@@ -65,6 +65,7 @@ def test_written_back_file_is_the_original_with_the_trained_models_answers(name:
     assert np.abs(run_as_application(original, X) - expected).max() > 3 * tolerance
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "parameters"), [("lstm", 117), ("classifier", 43), ("called_twice", 105), ("float16", 245)]
 )
@@ -101,6 +102,7 @@ def test_added_class_and_rehearsal_keep_the_loop(tmp_path: Path) -> None:
         np.testing.assert_allclose(scores, model.infer(X), atol=1e-5)
 
 
+@pytest.mark.long
 def test_file_with_a_custom_operator_after_its_loop_is_scored_up_to_the_chosen_tensor() -> None:
     main, _, _ = parts_of("lstm")
     scores = int(main.body.outputs[0])
@@ -171,6 +173,7 @@ def has_too_many_operators(main: Graph, condition: Graph, body: Graph) -> None:
     main.body.operators[1:1] = [loop, loop]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("change", "message"),
     [

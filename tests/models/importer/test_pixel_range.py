@@ -81,6 +81,7 @@ def test_range_of_the_stored_integers_is_rejected() -> None:
         imported(classifier(limits=(0, 255)), input_range=(-128, 127))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("given", "differs"), [((0, 1), True), ((-1, 1), False)])
 def test_a_given_range_gets_a_note_if_the_file_suggests_another(given, differs) -> None:
     notes = imported(classifier(limits=(-1, 127 / 128)), input_range=given).notes

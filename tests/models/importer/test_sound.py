@@ -28,11 +28,13 @@ def tagger(before_log: str = "SQUARE", **options):
     return imported(write.graph, class_names=NAMES, last_layers=2, **options)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("before_log", "tensors"), [("SQUARE", 2), ("EXP", 4)], ids=["spectrum", "softplus"])
 def test_layer_before_a_logarithm_is_frozen_unless_that_is_an_activation(before_log: str, tensors: int) -> None:
     assert len(tagger(before_log).card.tensors) == tensors
 
 
+@pytest.mark.long
 def test_class_name_or_number_is_the_only_label_of_a_clip() -> None:
     targets = Targets(tagger().card)
     assert targets.fit(np.array(["rain", "0"]), 2, "clips").tolist() == [[0, 1, 0], [1, 0, 0]]

@@ -13,6 +13,7 @@ from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.write_back import write_back
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "name", ["random_int8", "random_dynamic", "random_float16", "blocks_int8", "blocks_dynamic", "lstm_dynamic"]
 )

@@ -16,6 +16,7 @@ def test_wrong_forward_rule_is_caught_and_its_operator_is_named(monkeypatch: pyt
         imported(perceptron(5, 3, ending=Operator.TANH))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("options", [{}, {"classes": 3}])
 def test_wrong_rule_is_caught_in_a_quantized_file(monkeypatch: pytest.MonkeyPatch, options: dict[str, int]) -> None:
     convolve = OPERATOR_RULES["CONV_2D"]

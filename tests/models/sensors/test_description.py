@@ -81,6 +81,7 @@ def test_a_classifier_learns_the_labels_of_the_logs(tmp_path: Path) -> None:
         run.evaluate(worn, np.ones(len(worn), int))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("text", "normal_class"),
     [

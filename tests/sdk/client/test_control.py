@@ -104,6 +104,7 @@ async def test_forged_or_corrupt_responses_are_counted_and_ignored(
         assert client.rejected == {"truncated": 1, "wrong_role": 1, "body_mismatch": 1}
 
 
+@pytest.mark.long
 async def test_timeout_error_reports_that_the_coordinator_is_connected(
     operator: OperatorConfig, coordinator: Scripted
 ) -> None:
@@ -115,6 +116,7 @@ async def test_timeout_error_reports_that_the_coordinator_is_connected(
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
+@pytest.mark.long
 async def test_command_expiry_equals_the_request_timeout(operator: OperatorConfig, coordinator: Scripted) -> None:
     coordinator.script = lambda *_: []
     async with ControlClient(operator, timeout=PATIENCE) as client:
@@ -125,12 +127,14 @@ async def test_command_expiry_equals_the_request_timeout(operator: OperatorConfi
     assert header.expires_at - header.issued_at == 300
 
 
+@pytest.mark.long
 async def test_timeout_error_without_a_presence_message_names_a_broker_restart(operator: OperatorConfig) -> None:
     async with ControlClient(operator, timeout=PATIENCE) as client:
         with pytest.raises(NoAnswerError, match=r"not connected since this broker started.*just restarted"):
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
+@pytest.mark.long
 async def test_timeout_error_reports_that_the_coordinator_is_lost(
     operator: OperatorConfig, coordinator: Scripted
 ) -> None:
@@ -142,6 +146,7 @@ async def test_timeout_error_reports_that_the_coordinator_is_lost(
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
+@pytest.mark.long
 async def test_unreachable_broker_raises_no_answer_error(operator: OperatorConfig, broker: EmbeddedBroker) -> None:
     await broker.stop()
     with pytest.raises(NoAnswerError, match="is the broker running"):
@@ -149,6 +154,7 @@ async def test_unreachable_broker_raises_no_answer_error(operator: OperatorConfi
             pass
 
 
+@pytest.mark.long
 async def test_broker_of_another_fleet_is_reported_as_untrusted(operator: OperatorConfig, tmp_path: Path) -> None:
     other = Keyring.create(tmp_path / "other", "demo", now=unix_ms())
     other.issue([NewMember(id="operator", role=MemberRole.OPERATOR)], now=unix_ms())
@@ -159,6 +165,7 @@ async def test_broker_of_another_fleet_is_reported_as_untrusted(operator: Operat
             pass
 
 
+@pytest.mark.long
 async def test_request_is_resent_unchanged_after_reconnect(
     operator: OperatorConfig, coordinator: Scripted, broker: EmbeddedBroker
 ) -> None:
@@ -275,6 +282,7 @@ async def test_oversized_command_is_rejected_before_sending(operator: OperatorCo
     assert not coordinator.heard
 
 
+@pytest.mark.long
 async def test_sequence_numbers_increase_across_client_sessions(
     operator: OperatorConfig, coordinator: Scripted
 ) -> None:

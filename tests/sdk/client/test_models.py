@@ -73,6 +73,7 @@ async def retain_version_2(world: World, north: ScriptedGateway, coordinator: Sc
     return manifest
 
 
+@pytest.mark.long
 async def test_the_latest_version_and_the_release_are_fetched_from_the_broker(
     world: World, north: ScriptedGateway, operator: OperatorConfig, coordinator: Scripted
 ) -> None:
@@ -92,6 +93,7 @@ async def test_a_model_with_another_hash_is_rejected(
         await fetch_model(operator, timeout=PATIENCE)
 
 
+@pytest.mark.long
 async def test_a_model_that_a_revoked_coordinator_left_on_the_broker_is_rejected(
     world: World,
     north: ScriptedGateway,

@@ -27,6 +27,7 @@ from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.messages import Request
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("limit", "below", "numbers", "questions"),
     [(3, None, [7, 6, 5], 2), (100, None, [7, 6, 5, 4, 3, 2, 1], 4), (2, 3, [2, 1], 1), (9, 1, [], 0)],

@@ -114,6 +114,7 @@ async def test_shared_password_connects_on_every_transport_and_is_not_logged(
     assert "secret" not in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_wrong_password_is_diagnosed_and_password_file_is_reread(
     company: Company, caplog: pytest.LogCaptureFixture
@@ -126,6 +127,7 @@ async def test_wrong_password_is_diagnosed_and_password_file_is_reread(
         await one.echo()
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_session_connects_with_system_ca_fallback_node_and_prefixes(
     company: Company, monkeypatch: pytest.MonkeyPatch
@@ -181,6 +183,7 @@ async def test_two_machines_with_one_identity_settle_on_different_slots(
             await eventually(lambda: one.session.connected and two.session.connected)
 
 
+@pytest.mark.long_cases
 async def test_a_retained_message_with_a_property_that_paho_cannot_read_arrives(
     any_plain_broker: RunningBroker,
 ) -> None:
@@ -239,6 +242,7 @@ def open_sockets() -> set[str]:
     return {link for link in links if link.startswith("socket:")}
 
 
+@pytest.mark.long_cases
 @pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("failure", ["TLS", "WebSocket", "password", "no CONNACK"])
 async def test_failed_attempts_leave_no_socket_and_no_thread(
@@ -298,6 +302,7 @@ async def test_command_exits_cleanly_during_a_stalled_handshake(tmp_path: Path, 
     assert command.returncode == 4 or end == "interrupt"
 
 
+@pytest.mark.long
 async def test_failed_subscription_is_repeated_on_a_new_connection() -> None:
     with RawBroker([]) as broker:
         broker.failures["up"] = 2

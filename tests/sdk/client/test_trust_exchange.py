@@ -43,6 +43,7 @@ async def test_rejected_revocation_list_raises_rejected_error(path: Path, coordi
         await asyncio.to_thread(deliver_list, path, b"the list")
 
 
+@pytest.mark.long
 async def test_timeout_defers_list_delivery_and_fails_bundle_delivery(
     path: Path, broker: EmbeddedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

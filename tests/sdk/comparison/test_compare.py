@@ -80,6 +80,7 @@ def test_fedavg_has_the_cooldown_of_a_continued_run() -> None:
     assert weight(load(result.model))["w"] == pytest.approx(0.01 - remaining[-1], rel=0.01)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("server", [None, "momentum", "fleetfed_testing.trainers:HeavyBall", HeavyBall()])
 def test_fedavg_has_the_server_optimizer_of_the_run(server: Any) -> None:
     result = run_custom(3, Halfway(0.01, 10), Halfway(0.01, 10), server=copy.copy(server), clips={"bits": 16})
@@ -110,6 +111,7 @@ def test_baselines_skip_aborted_rounds_and_absent_devices() -> None:
     assert rows[ALONE_LABEL].metrics["w"] == pytest.approx((0 + 0.003 + 0.004) / 3)
 
 
+@pytest.mark.long
 def test_fedavg_repeats_the_local_training_of_a_continued_run() -> None:
     exact: dict[str, Any] = {"mode": "plain", "clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
     first = run(1, data=PAIR, validation=TEST, **exact)
@@ -134,6 +136,7 @@ def test_central_training_learns_the_classes_that_no_device_learns_alone() -> No
     assert comparison.rows[CENTRAL_LABEL].worst_class == "2"
 
 
+@pytest.mark.long
 def test_run_without_validation_set_is_measured_on_held_out_examples() -> None:
     result = run(2, data=PAIR, monitor="loss")
     comparison = result.compare()
@@ -144,6 +147,7 @@ def test_run_without_validation_set_is_measured_on_held_out_examples() -> None:
     assert np.isnan(result.compare(TEST).rows[RUN_LABEL].curve).tolist() == [False, True, False]
 
 
+@pytest.mark.long
 def test_run_without_any_test_data_is_measured_on_weighted_training_examples() -> None:
     result = run(1, data=[PAIR["a"], (*PAIR["b"], np.full(40, 2.0))], holdout=0)
     comparison = result.compare()
@@ -163,6 +167,7 @@ def test_model_with_only_weights_needs_an_evaluating_trainer_or_a_function() -> 
         result.compare(lambda tensors: {})
 
 
+@pytest.mark.long
 def test_notes_report_diverged_trainings_and_a_sample_of_devices() -> None:
     trainers = [Halfway(0.002, 10) for _ in range(51)]
     result = run_custom(1, *trainers)
@@ -192,6 +197,7 @@ def test_run_with_only_aborted_rounds_cannot_be_compared() -> None:
         run(1, labels={"ward": "3"}, stop=bool).compare()
 
 
+@pytest.mark.long
 def test_progress_prints_one_full_bar_per_baseline(capsys: pytest.CaptureFixture[str]) -> None:
     result = run(1, data=PAIR)
     result.compare(progress=False)

@@ -38,6 +38,7 @@ def assert_disjoint(*sets):
     assert len(set.union(*sets)) == sum(map(len, sets))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("seed", range(3))
 def test_one_log_is_divided_among_validation_and_devices(tmp_path, scheme, seed):
@@ -51,6 +52,7 @@ def test_one_log_is_divided_among_validation_and_devices(tmp_path, scheme, seed)
         assert len(training) > 600
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_partition_gives_workers_whole_stretches(tmp_path, scheme):
     log = write_log(tmp_path / "log.csv", numbered(np.arange(1500)))

@@ -34,6 +34,7 @@ def cases(draw: st.DrawFn) -> tuple[Labels, int, int, int]:
     return np.random.default_rng(seed).integers(0, classes, size), devices, minimum, seed
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", SCHEMES)
 @given(case=cases())
 def test_each_example_is_assigned_once_and_devices_get_the_minimum(

@@ -6,11 +6,14 @@ import json
 import sys
 from pathlib import Path
 
+import pytest
+
 from fleetfed.sdk.local import topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import FleetDirectory
 
 
+@pytest.mark.long
 async def test_not_ready_reason_is_reported_until_the_device_restarts(tmp_path: Path) -> None:
     fleet = FleetProcesses(
         FleetDirectory(tmp_path),

@@ -25,6 +25,7 @@ def python(code: str) -> tuple[str, ...]:
 WAITS = "import time; print('ready', flush=True); time.sleep(60)"
 
 
+@pytest.mark.long
 async def test_wait_line_returns_the_ready_line_or_raises_on_exit_or_timeout(tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path)
     running = await supervisor.start("one", python("print('warming up'); print('ready on 4711'); input()"), pipe=True)
@@ -38,6 +39,7 @@ async def test_wait_line_returns_the_ready_line_or_raises_on_exit_or_timeout(tmp
     await supervisor.stop(["two"])
 
 
+@pytest.mark.long
 async def test_failed_process_is_reported_with_exit_status_and_log_tail(tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path)
     await supervisor.start("fine", python(WAITS))
@@ -89,6 +91,7 @@ async def test_killed_process_can_be_started_again(tmp_path: Path) -> None:
     await supervisor.stop()
 
 
+@pytest.mark.long
 async def test_externally_killed_process_is_restarted_if_enabled(tmp_path: Path) -> None:
     restarted: asyncio.Queue[str] = asyncio.Queue()
     supervisor = Supervisor(tmp_path, on_restart=restarted.put_nowait)
@@ -105,6 +108,7 @@ async def test_externally_killed_process_is_restarted_if_enabled(tmp_path: Path)
     assert not supervisor.names()
 
 
+@pytest.mark.long
 def test_children_die_with_their_parent(tmp_path: Path) -> None:
     if sys.platform != "linux":
         pytest.skip("only Linux ends a process with its parent")

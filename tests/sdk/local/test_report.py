@@ -74,6 +74,7 @@ def test_report_detects_a_device_with_a_different_model_hash(made: report.Report
     assert not made.identical
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)), max_size=8))
 def test_interval_union_matches_a_brute_force_count(intervals: list[tuple[int, int]]) -> None:
     moments = sum(any(start <= t < end for start, end in intervals) for t in range(5, 30))

@@ -16,6 +16,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
 
 
+@pytest.mark.long
 @given(gateways=st.integers(1, 20), extra=st.integers(0, 30), tiers=st.integers(1, MAX_TIERS))
 def test_every_device_reaches_the_cloud_through_one_gateway_per_tier(gateways: int, extra: int, tiers: int) -> None:
     tree = build_topology(devices=gateways + extra, gateways=gateways, tiers=tiers)

@@ -64,6 +64,7 @@ def test_finished_run_resumes_only_if_more_rounds_are_requested(tmp_path: Path) 
     assert results(run(5, checkpoint=tmp_path / "kept")) == results(run(5))
 
 
+@pytest.mark.long
 def test_run_stopped_by_aborted_rounds_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="10 aborted rounds"):
         run(1, pace=lambda *_: None, checkpoint=tmp_path / "kept")
@@ -101,6 +102,7 @@ def test_checkpoint_mismatch_error_names_the_changed_arguments(
     assert path.read_bytes() == checkpoint
 
 
+@pytest.mark.long
 def test_a_corrupt_file_and_an_unusable_path_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "kept"
     run(1, checkpoint=path)
@@ -119,6 +121,7 @@ def test_settings_incompatible_with_checkpoints_are_rejected(tmp_path: Path, set
         run(checkpoint=tmp_path / "kept", **settings)
 
 
+@pytest.mark.long
 def test_simulate_command_reports_the_round_of_its_checkpoint(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

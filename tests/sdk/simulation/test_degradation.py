@@ -29,6 +29,7 @@ def trained() -> Run:
     return run(3, optimizer="adam", learning_rate=0.01, epochs=3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -43,14 +44,17 @@ def test_last_round_that_harms_a_trained_model_warns(trained: Run, settings: dic
         run(1, trained, server=Ascent(), **settings)
 
 
+@pytest.mark.long
 def test_loss_within_the_tolerance_does_not_warn(trained: Run) -> None:
     run(1, trained, server=Ascent(), monitor="loss", learning_rate=1e-6)
 
 
+@pytest.mark.long
 def test_untrained_model_that_gets_worse_does_not_warn() -> None:
     run(1, server=Ascent(), monitor="loss")
 
 
+@pytest.mark.long
 def test_run_without_held_out_examples_does_not_warn(trained: Run) -> None:
     run(1, trained, server=Ascent(), holdout=0)
 

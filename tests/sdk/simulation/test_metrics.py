@@ -58,6 +58,7 @@ def test_explicit_update_bytes_include_the_counts(settings: dict[str, Any]) -> N
     assert all(2800 < row["bytes_up"] / len(PARTS) <= 3000 for row in counted.history)
 
 
+@pytest.mark.long
 def test_metrics_add_only_count_bytes_and_do_not_change_the_model() -> None:
     without, counted = run(), run(metrics=["recall"])
     assert without.sha256 == counted.sha256
@@ -65,6 +66,7 @@ def test_metrics_add_only_count_bytes_and_do_not_change_the_model() -> None:
     assert "holdout_recall" not in without.history[0]
 
 
+@pytest.mark.long
 def test_validation_set_yields_a_confusion_matrix_by_default() -> None:
     found = run(validation=TEST)
     assert np.trace(found.confusion_matrix()) == round(found.history[-1]["accuracy"] * len(TEST[1]))
@@ -101,6 +103,7 @@ def test_a_run_stops_early_and_keeps_its_best_model(validation: Any, tmp_path: P
     assert (resumed.sha256, resumed.best.sha256, resumed.metrics) == (found.sha256, best.sha256, found.metrics)
 
 
+@pytest.mark.long
 def test_run_without_scores_warns_and_has_no_best_model() -> None:
     with pytest.warns(UserWarning, match="no round had a usable score"):
         found = run(holdout=0, early_stopping=1)
@@ -143,6 +146,7 @@ def test_dp_rounds_report_noisy_metrics_for_the_same_budget(trained: Run, sketch
     assert noisy.confusion_matrix().dtype == np.float64
 
 
+@pytest.mark.long
 def test_predictions_are_scaled_as_on_a_device(trained: Run) -> None:
     pixels = (255 * X[:5]).astype(np.uint8)
     assert trained.predict(pixels) == pytest.approx(trained.predict((pixels / 255).tolist()), abs=1e-5)

@@ -41,14 +41,17 @@ def remaining(result: Run) -> float:
     return float(np.linalg.norm(load(result.model)["w"] - GOAL) / np.linalg.norm(GOAL))
 
 
+@pytest.mark.long
 def test_default_needs_half_of_fedavgs_rounds_at_a_low_learning_rate() -> None:
     assert remaining(approach(12, 0.02, mode="plain")) < remaining(approach(24, 0.02, mode="plain", server="fedavg"))
 
 
+@pytest.mark.long
 def test_default_converges_at_a_learning_rate_that_overshoots() -> None:
     assert remaining(approach(16, 1.7, mode="plain")) < 0.05
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -65,16 +68,19 @@ def test_history_names_the_optimizer_in_use(settings: dict[str, Any], expected: 
     assert run(1, **settings).history[0]["server_optimizer"] == expected
 
 
+@pytest.mark.long
 def test_model_that_can_forget_keeps_plain_fedavg() -> None:
     start = approach(1, 0.02)
     trained = Run(model=start.model, card=replace(start.card, arrived_trained=True))
     assert approach(3, 0.02, trained).sha256 == approach(3, 0.02, trained, server="fedavg").sha256
 
 
+@pytest.mark.long
 def test_continued_run_keeps_its_momentum() -> None:
     assert approach(2, 0.02, approach(2, 0.02)).sha256 == approach(4, 0.02).sha256
 
 
+@pytest.mark.long
 def test_coarse_patch_with_momentum_is_not_measured_as_the_sketchs_noise() -> None:
     first = approach(5, 0.002, update_bytes=4000, server="nesterov")
     assert not first.state.is_residual_random
@@ -84,6 +90,7 @@ def test_coarse_patch_with_momentum_is_not_measured_as_the_sketchs_noise() -> No
     assert second.clips.undone == first.clips.undone
 
 
+@pytest.mark.long
 def test_momentum_never_makes_a_patch_exceed_its_budget() -> None:
     result = run(5, update_bytes=300, server="nesterov")
     assert not any("patch" in row["limits"] for row in result.history)

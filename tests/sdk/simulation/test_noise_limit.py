@@ -65,6 +65,7 @@ def noise_share(before: Run, after: Run) -> float:
     return rms(read_weights(after.model, CARD.table) - weights) / rms(weights)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "settings",
     [
@@ -82,12 +83,14 @@ def test_first_dp_round_lowers_the_clip_to_fit_the_noise(working: Run, settings:
     assert "the clip was lowered" in run.warnings[0]
 
 
+@pytest.mark.long
 def test_configured_clip_is_kept_if_the_model_tolerates_its_noise(working: Run) -> None:
     run = train(working, privacy=PRIVACY | {"clip": 0.001})
     assert kernel_error(working, run) < ROUND_SHARE / 10
     assert run.history[-1]["limits"] == ()
 
 
+@pytest.mark.long
 def test_step_is_scaled_down_if_few_devices_at_several_sites_answer(working: Run) -> None:
     privacy = PRIVACY | {"mechanism": "gateways"}
     run = train(working, sites=3, privacy=privacy, pace=lambda name, _: 0.0 if int(name) < 6 else None)
@@ -95,6 +98,7 @@ def test_step_is_scaled_down_if_few_devices_at_several_sites_answer(working: Run
     assert "noise_step" in run.history[-1]["limits"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("selection", [{"fraction": 0.25}, {"cohort_cap": 10}])
 def test_round_of_a_quarter_of_the_fleet_gets_half_the_noise(working: Run, selection: dict[str, Any]) -> None:
     run = train(working, devices=40, **selection)
@@ -111,6 +115,7 @@ class CustomMomentum:
         return self.velocity
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["fedavg", "momentum", "adam", "custom"])
 def test_server_optimizer_cannot_amplify_the_noise_of_a_budget(working: Run, name: str) -> None:
     server: Any = CustomMomentum() if name == "custom" else {"name": name, "learning_rate": 3.0}
@@ -118,22 +123,26 @@ def test_server_optimizer_cannot_amplify_the_noise_of_a_budget(working: Run, nam
     assert 0.15 < kernel_error(working, run) < 0.3
 
 
+@pytest.mark.long
 def test_untrained_model_keeps_its_larger_allowance_in_later_rounds(untrained: Run) -> None:
     assert noise_share(untrained, train(untrained, 4)) == pytest.approx(1.2, rel=0.08)
 
 
+@pytest.mark.long
 def test_model_trained_from_scratch_is_protected_from_rounds_with_few_devices(untrained: Run) -> None:
     run = train(untrained, 4, pace=lambda name, number: 0.0 if number == 1 or int(name) < 3 else None)
     # The first round alone adds 0.5.
     assert noise_share(untrained, run) < 0.6
 
 
+@pytest.mark.long
 def test_dp_step_beyond_the_policy_does_not_blame_the_learning_rate(working: Run) -> None:
     told = " ".join(train(working, policy={"largest_step": 0.001}).warnings)
     assert "largest_step" in told
     assert "learning rate" not in told
 
 
+@pytest.mark.long
 def test_privacy_plan_predicts_the_noise_of_a_round(untrained: Run) -> None:
     fleet = planner.PlannedFleet(devices=12, cohort=12, rounds=4, parameters=CARD.parameters, sites=3)
     tolerance = NoiseTolerance.of(untrained.model, CARD)
@@ -144,6 +153,7 @@ def test_privacy_plan_predicts_the_noise_of_a_round(untrained: Run) -> None:
     assert str(caught[0].message) in predicted["warnings"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_small_fleet_is_told_the_smallest_size_without_a_warning(untrained: Run, fraction: float) -> None:
     def advised_sizes(devices: int) -> list[str]:

@@ -54,12 +54,14 @@ def test_rounds_score_held_out_pictures_without_running_the_base_again() -> None
     assert all(last[f"holdout_{name}"] > first[f"holdout_{name}"] for name in ("f1", "ap50", "precision", "recall"))
 
 
+@pytest.mark.long
 def test_comparison_of_an_object_detector_has_ap50_in_each_row() -> None:
     comparison = simulated(rounds=1).compare(progress=False)
     assert all("ap50" in row.metrics for row in comparison.rows.values())
     assert "ap50" in str(comparison)
 
 
+@pytest.mark.long
 def test_more_layers_are_suggested_only_if_little_was_learned(recwarn) -> None:
     simulated(rounds=5)
     assert not [warning for warning in recwarn if "--last-layers" in str(warning.message)]

@@ -11,6 +11,7 @@ from fleetfed_testing.training_jobs import Fixed, trained
 SITES = {f"d-0{number + 1}": {"site": f"s{number // 2}"} for number in range(6)}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("settings", "lie", "contributors", "step"),
     [

@@ -42,6 +42,7 @@ def test_robust_rules_limit_the_effect_of_a_sign_flipping_device(rule: dict[str,
     assert step_of(result) == pytest.approx(step, abs=0.002)
 
 
+@pytest.mark.long
 def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
     history = run(
         1, quorum_minimum=6, pace=lambda device, number: None if (device, number) == ("d-02", 1) else 2
@@ -58,6 +59,7 @@ def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
         run(labels={"ward": "3"})
 
 
+@pytest.mark.long
 def test_an_update_after_the_deadline_does_not_count() -> None:
     (row,) = run(1, pace=lambda device, _: 1000 if device == "d-01" else 1).history
     assert (row["contributors"], row["missing"], row["fleet_seconds"]) == (5, {"late": 1}, 600)
@@ -91,6 +93,7 @@ def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> 
     assert result.history[-1]["accuracy"] > 0.6
 
 
+@pytest.mark.long
 def test_a_patch_that_cannot_meet_its_budget_is_reported() -> None:
     with pytest.warns(UserWarning, match="the patch exceeds its budget even at the coarsest resolution"):
         run(4, update_bytes=300, server={"name": "momentum"})

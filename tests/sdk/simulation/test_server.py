@@ -39,6 +39,7 @@ class Hoarding:
         return mean
 
 
+@pytest.mark.long
 def test_unserializable_optimizer_state_raises_step_error() -> None:
     with pytest.raises(StepError, match="means has type list"):
         run(server=f"{__name__}:Hoarding")
@@ -58,6 +59,7 @@ def test_a_model_of_four_weights_converges(seed: int) -> None:
     np.testing.assert_allclose(read_weights(result.model, card.table), [0.5, 1, 2, 3], atol=0.01)
 
 
+@pytest.mark.long
 def test_dp_rounds_spend_epsilon_until_device_budgets_are_exhausted() -> None:
     privacy = {"noise_multiplier": 5.0, "participations": 2, "clip": 0.1, "epsilon": 8.0}
     with pytest.warns(UserWarning, match="privacy_budget"):
@@ -67,6 +69,7 @@ def test_dp_rounds_spend_epsilon_until_device_budgets_are_exhausted() -> None:
         run(1, result, privacy=privacy)
 
 
+@pytest.mark.long
 def test_private_run_continues_without_noise_only_if_privacy_is_turned_off() -> None:
     private = run(1, privacy={"noise_multiplier": 5.0, "clip": 0.1})
     with pytest.raises(ConfigError, match="privacy=False"):
@@ -75,6 +78,7 @@ def test_private_run_continues_without_noise_only_if_privacy_is_turned_off() -> 
     assert [row["epsilon"] for row in continued.history[1:]] == [None, None]
 
 
+@pytest.mark.long
 def test_private_run_after_a_round_without_noise_states_only_its_spending() -> None:
     privacy = {"noise_multiplier": 5.0, "clip": 0.1}
     mixed = run(1, run(1), privacy=privacy)
@@ -84,6 +88,7 @@ def test_private_run_after_a_round_without_noise_states_only_its_spending() -> N
         run(1, mixed, privacy=privacy)
 
 
+@pytest.mark.long
 async def test_recorded_rounds_returns_coordinator_plans_and_contributors(world: World, north: ScriptedGateway) -> None:
     hashes = []
     await world.ask(Command.ROUND_START, rounds=3)

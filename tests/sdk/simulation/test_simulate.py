@@ -21,6 +21,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
 
+@pytest.mark.long
 def test_simulation_learns_and_stops_at_the_target_accuracy() -> None:
     history = run(30, epochs=5, validation=(DIGITS.x[300:600], DIGITS.y[300:600]), target=0.6).history
     assert history[-2]["accuracy"] < 0.6 <= history[-1]["accuracy"]
@@ -67,6 +68,7 @@ def test_csv_columns_are_matched_by_name_and_raw_units_cause_a_warning(tmp_path:
     assert "data of d-01: input 'x' looks like raw units" in str(warned[1].message)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("given", "words"),
     [
@@ -98,6 +100,7 @@ def test_invalid_simulate_arguments_raise_config_error(given: dict[str, Any], wo
         run(**given)
 
 
+@pytest.mark.long
 def test_automatically_lowered_minimum_cohort_prints_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     few = dict(list(PARTS.items())[:3])
     for data, given, warned in ((few, {}, True), (few, {"minimum_cohort": 3}, False), (PARTS, {}, False)):

@@ -88,6 +88,7 @@ def test_scaffold_converges_despite_gradient_dissimilarity(dissimilarity: float)
     assert abs(minimum_found(devices, 25, scaffold=True, **settings)) < 0.01
 
 
+@pytest.mark.long
 def test_scaffold_in_tflite_corrects_a_device_toward_the_fleet_step() -> None:
     """With one step on all examples, a corrected device moves as the whole fleet did in the round before."""
     data = {"a": (X[:16], Y[:16]), "b": (X[16:32], Y[16:32])}

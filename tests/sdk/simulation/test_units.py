@@ -11,6 +11,7 @@ from fleetfed.sdk.simulation.units import magnitudes, unit_notes
 from fleetfed.shared.data.dataset import Dataset
 
 
+@pytest.mark.long
 def test_a_device_that_reports_fahrenheit_is_named_once():
     built = imported(perceptron(2, 1), objective="regression")
     x = np.random.default_rng(0).normal((1, 2.1), 0.1, (5, 100, 2))

@@ -72,6 +72,7 @@ def in_lanes(ring: Ring, updates: list[Update]) -> np.ndarray:
     return words
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("bits", [2, 4, 7, 8, 9, 12])
 def test_accumulating_hundreds_of_updates_equals_packed_lane_sum(bits: int) -> None:
     ring = ring_for((30, 7), bits, 700)
@@ -89,6 +90,7 @@ def test_accumulating_hundreds_of_updates_equals_packed_lane_sum(bits: int) -> N
     assert np.array_equal(total.report().words, in_lanes(ring, updates[50:]))
 
 
+@pytest.mark.long
 @given(st.data())
 @settings(max_examples=60)
 def test_any_sequence_of_adds_and_subtracts_matches_the_lane_sum(data: st.DataObject) -> None:
@@ -162,6 +164,7 @@ def test_tree_aggregation_in_any_order_equals_flat_sum_bit_for_bit(
     assert np.array_equal(expected.values(), np.sum([u[0].astype(np.int64) for u in updates], axis=0))
 
 
+@pytest.mark.long
 @given(trees(), st.data())
 def test_subtracting_updates_equals_the_sum_of_the_remaining_ones(
     case: tuple[Ring, list[Update], Callable[[list[Update]], PartialSum]], data: st.DataObject
@@ -178,6 +181,7 @@ def test_subtracting_updates_equals_the_sum_of_the_remaining_ones(
     assert total.report().words.tobytes() == flat(ring, kept).words.tobytes()
 
 
+@pytest.mark.long
 @given(st.integers(0, 8), st.data())
 def test_masked_sum_is_exact_after_merge_and_unmerge_in_any_order(members: int, data: st.DataObject) -> None:
     """Words that mean nothing: no order, no tier and no detour over the wire changes their sum; what leaves is gone."""

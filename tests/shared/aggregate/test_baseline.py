@@ -159,6 +159,7 @@ def test_a_classifier_that_pays_for_the_rare_class_with_false_alarms_causes_no_w
     assert "does not beat" not in str(run.compare(progress=False))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{}, {"metrics": ["recall"]}, {"mode": "plain", "robust": "median"}])
 def test_validation_set_and_held_out_examples_each_have_their_own_most_frequent_class(classifier, settings):
     validation = (X[0, :10], np.array([0] * 3 + [1] * 7))

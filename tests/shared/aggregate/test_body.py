@@ -29,6 +29,7 @@ def vector(peak: int, dimension: int, seed: int = 0) -> np.ndarray:
     return values
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("peak", PEAKS)
 @pytest.mark.parametrize("dimension", [1, 2, 3, 5, 16, 1001])
 def test_body_round_trips_at_every_symbol_width(peak: int, dimension: int) -> None:
@@ -43,6 +44,7 @@ def test_body_round_trips_at_every_symbol_width(peak: int, dimension: int) -> No
     assert np.iinfo(back.dtype).max >= peak
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(-7, 7), min_size=1, max_size=60), st.sampled_from([np.int8, np.int16, np.int64]))
 def test_body_round_trips_any_four_bit_symbols(values: list[int], kind: type) -> None:
     array: NDArray[Any] = np.array(values, dtype=kind)

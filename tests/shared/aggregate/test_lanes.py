@@ -28,6 +28,7 @@ def cohorts(draw: st.DrawFn) -> tuple[LaneLayout, list[np.ndarray], list[np.ndar
     return layout, values, metas
 
 
+@pytest.mark.long
 @given(cohorts())
 def test_unpacking_the_sum_of_packed_vectors_gives_the_sum(
     cohort: tuple[LaneLayout, list[np.ndarray], list[np.ndarray]],
@@ -41,6 +42,7 @@ def test_unpacking_the_sum_of_packed_vectors_gives_the_sum(
     assert np.array_equal(meta_sum, np.sum(metas, axis=0, dtype=np.uint64))
 
 
+@pytest.mark.long
 @given(cohorts())
 def test_streaming_adds_equal_packing_and_subtracting_undoes_them(
     cohort: tuple[LaneLayout, list[np.ndarray], list[np.ndarray]],
@@ -101,6 +103,7 @@ def test_lane_bits_follow_the_overflow_rule(bits: int, cap: int, guard: int, exp
     assert cap * levels(bits) <= 2 ** (k - 1 - guard) - 1
 
 
+@pytest.mark.long
 @given(st.integers(2, 16), st.integers(1, 100_000), st.integers(0, 4))
 def test_chosen_lane_width_maximizes_lanes_per_word_without_overflow(bits: int, cap: int, guard: int) -> None:
     k = choose_lane_bits(bits, cap, guard)

@@ -111,6 +111,7 @@ contributions = st.builds(
 )
 
 
+@pytest.mark.long
 @given(st.lists(contributions, min_size=1, max_size=8))
 def test_sums_decode_to_the_exact_totals_and_means(cohort: list[Contribution]) -> None:
     total = np.stack([LAYOUT.encode(c) for c in cohort]).sum(axis=0, dtype=np.uint64)

@@ -20,6 +20,7 @@ def added(*each: list[int]) -> list[int]:
     return list(map(sum, zip(*each, strict=True)))
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.floats(0, 1), st.floats(-3e7, 3e7), st.floats(0, 3e7)), min_size=1, max_size=8))
 def test_analytics_sum_decodes_to_mean_and_variance_of_responding_devices(
     drawn: list[tuple[float, float, float]],

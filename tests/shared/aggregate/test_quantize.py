@@ -36,6 +36,7 @@ def test_extreme_deltas_are_clipped_to_the_quantization_range(bits: int) -> None
     assert values.dtype == (np.int8 if bits <= 8 else np.int16)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("bits", "kind"), [(2, np.float32), (4, np.float32), (8, np.float64), (12, np.float32)])
 def test_stochastic_rounding_is_unbiased(bits: int, kind: type) -> None:
     grid = Grid((400,), (1.0,), bits)
@@ -120,6 +121,7 @@ def test_quantize_is_deterministic_per_seed_and_does_not_modify_inputs() -> None
     assert not np.array_equal(first.values, other.values)
 
 
+@pytest.mark.long
 @given(st.integers(2, 16), st.floats(1e-8, 1e8), st.integers(0, 2**32))
 def test_scaling_delta_and_clip_together_preserves_quantized_values(bits: int, clip: float, seed: int) -> None:
     unit = Grid((50,), (1.0,), bits)

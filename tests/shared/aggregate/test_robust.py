@@ -46,6 +46,7 @@ def test_the_mean_stays_among_the_honest_sites_whatever_weight_a_lie_claims(
     assert (found <= MEANS[:honest].max(axis=0) + 1e-12).all()
 
 
+@pytest.mark.long
 @given(st.permutations(HONEST), st.sampled_from(RULES))
 def test_the_order_of_the_sites_changes_no_bit_of_the_mean(order: list[PartialSum], rule: Robust) -> None:
     assert np.array_equal(RobustMean(rule, tuple(order)).mean(GRID), RobustMean(rule, tuple(HONEST)).mean(GRID))

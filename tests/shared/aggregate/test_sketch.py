@@ -14,6 +14,7 @@ def sketch_of(size: int, slots: int, *, seed: int = 0, tensor: int = 0) -> Count
     return CountSketch(seed=seed.to_bytes(32), tensor=tensor, size=size, slots=slots)
 
 
+@pytest.mark.long
 @given(st.integers(1, 40_000), st.integers(1, 40_000))
 def test_sketch_is_linear_and_lift_is_its_transpose(size: int, slots: int) -> None:
     sketch, rng = sketch_of(size, min(slots, size)), np.random.default_rng(size)

@@ -112,6 +112,7 @@ def test_changed_removed_swapped_or_inserted_log_line_is_detected(
     assert problem(path).startswith(f"entry {at + 1} ")
 
 
+@pytest.mark.long
 @given(st.data())
 def test_log_truncation_at_any_offset_is_detected(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject

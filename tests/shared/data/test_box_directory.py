@@ -54,6 +54,7 @@ def test_export_in_each_layout_is_one_source_with_all_boxes(tmp_path: Path, layo
     np.testing.assert_array_equal(data.all_origins, sources.read_fingerprints(DataConfig(), root))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("file", "text"),
     [
@@ -93,6 +94,7 @@ def test_named_data_for_a_model_without_names_asks_for_its_label_file(export: Pa
         load(DataConfig(path=export), card)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("line", "message"),
     [
@@ -116,6 +118,7 @@ def test_bad_line_skips_its_picture_and_is_named(export: Path, line: str, messag
     assert message in data.notes[0]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("file", "text", "examples", "note"),
     [
@@ -140,6 +143,7 @@ def test_protruding_box_is_clipped_to_the_picture(export: Path) -> None:
     assert len(data.notes) == 1
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("orientation", range(1, 9))
 def test_box_in_the_upright_frame_covers_its_object_in_each_orientation(export: Path, orientation: int) -> None:
     up = np.zeros((64, 128, 3), np.uint8)
@@ -170,6 +174,7 @@ def test_device_with_a_cache_notices_each_change_of_labels_and_names(tmp_path: P
     assert "blue: 3" in data.describe(None)
 
 
+@pytest.mark.long
 def test_export_above_the_memory_limit_yields_the_newest_pictures_of_each_class(tmp_path: Path) -> None:
     x, y = squares(260)
     data = read(write_export(tmp_path, x, y), max_mib=1)

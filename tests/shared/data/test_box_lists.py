@@ -37,6 +37,7 @@ def edit(path, change):
     path.write_text(json.dumps(content))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("files", [(BOXES,), (INFO,), (BOXES, INFO)])
 @pytest.mark.parametrize("family", ["ssd", "fomo"])
 def test_each_list_gives_all_boxes_and_the_false_alarms(tmp_path, files, family) -> None:
@@ -126,6 +127,7 @@ def test_model_without_names_asks_for_its_label_file(tmp_path) -> None:
         load(DataConfig(path=write_impulse_export(tmp_path, X, Y)), unnamed)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("write", [write_export, write_impulse_export])
 @pytest.mark.parametrize(("scale", "is_sideways"), [(1, False), (1, True), (40, False), (40, True)])
 def test_fomo_gets_the_central_square_and_the_boxes_in_it(tmp_path, write, scale, is_sideways) -> None:

@@ -43,6 +43,7 @@ def test_names_are_text_and_lose_only_their_numbering(tmp_path, file, text, name
     assert read(tmp_path, file, text) == names
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("text", "message"),
     [

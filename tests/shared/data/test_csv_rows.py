@@ -58,6 +58,7 @@ def outcome(config: DataConfig, model: Any) -> object:
     return data.x.tolist(), data.y.tolist(), data.names, data.notes
 
 
+@pytest.mark.long
 def test_fast_and_slow_paths_agree_on_generated_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text_files, "_BLOCK_BYTES", 200)
     add_block, taken = csv_rows._Rows._add_block, []
@@ -81,6 +82,7 @@ def test_fast_and_slow_paths_agree_on_generated_tables(tmp_path: Path, monkeypat
     assert min(taken.count(True), taken.count(False)) > 300
 
 
+@pytest.mark.long
 def test_late_row_settles_the_commas_of_earlier_ones(tmp_path: Path) -> None:
     path = tmp_path / "d.tsv"
     path.write_text("a\tb\tlabel\n" + "1,019\t2\t0\n" * 20_000)

@@ -117,6 +117,7 @@ def test_features_of_a_sensor_stay_in_bounded_memory(passes, tmp_path, monkeypat
     assert not list(tmp_path.glob("features*"))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("settings", [{}, {"privacy": {"noise_multiplier": 1.0}}])
 @pytest.mark.filterwarnings("ignore")
 def test_simulation_runs_the_base_once_per_example_of_devices_and_validation(passes, tmp_path, settings):

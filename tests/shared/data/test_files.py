@@ -76,6 +76,7 @@ READ: dict[str, Any] = {
 }
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", READ)
 def test_unambiguous_csv_variants_load_the_same_examples(tmp_path: Path, name: str) -> None:
     content = READ[name]
@@ -118,6 +119,7 @@ def test_numbered_columns_in_lexicographic_order_are_rejected(tmp_path: Path) ->
             load(DataConfig(path=path), card)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("text", "says"),
     [
@@ -228,6 +230,7 @@ def test_npz_arrays_load_with_any_numeric_dtype_and_memory_order(tmp_path: Path,
     np.testing.assert_array_equal(x, X.astype(dtype).astype(np.float32))
 
 
+@pytest.mark.long
 def test_npz_loads_while_another_thread_is_parsing_a_header(tmp_path: Path) -> None:
     def count_examples() -> int:
         return len(load(DataConfig(path=tmp_path / "d.npz", scale=1.0), CARD).x)
@@ -342,6 +345,7 @@ def _samples() -> list[bytes]:
     return [*tables, archive.getvalue(), b"\0\0\x08\x02\0\0\0\x03\0\0\0\x02abcdef"]
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_fuzzed_data_file_loads_or_raises_data_error(tmp_path: Path, data: st.DataObject) -> None:

@@ -45,6 +45,7 @@ def alternating(lengths):
     return [(edges[n], edges[n + 1], ("normal", "worn")[n % 2]) for n in range(len(lengths))]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["classifier", "forecaster", "detector"])
 def test_no_row_is_on_both_sides_and_something_is_held_out_if_two_windows_are_separate(kind):
     for seed in range(60):
@@ -89,6 +90,7 @@ def test_a_gap_or_a_repeated_label_does_not_divide_a_stretch():
         assert {210, 245, 290} <= ends(held_out)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("length", [40, 100, 600])
 def test_the_only_fault_trains_and_is_scored(seed, length):
@@ -114,6 +116,7 @@ def test_a_stretch_with_nearly_all_of_its_class_is_cut_like_a_lone_one():
     assert len(training) > 1400
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_new_stretch_never_moves_a_window_that_has_trained_to_the_held_out_side(seed):
     labels = alternating([80] * 16)
@@ -166,6 +169,7 @@ def reversed_clips(x, y):
     return x[:, ::-1], y
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("settings", [{}, {"processing": f"{__name__}:reversed_clips", "shape": (CLIP,)}])
 def test_recordings_are_held_out_whole(tmp_path, settings):
     for number in range(12):

@@ -76,6 +76,7 @@ def test_guides_python_keeps_twenty_inputs_of_a_stream(tmp_path: Path) -> None:
     assert_samples_the_whole_stream(tmp_path / ".inbox")
 
 
+@pytest.mark.long
 def test_guides_javascript_keeps_twenty_inputs_of_a_stream(tmp_path: Path) -> None:
     save_from_guide("js", tmp_path / "inbox.js")
     stream = f"for (let n = 0; n < {OFFERED}; n++) require('./inbox.js').offer(String(n), '.inbox')"

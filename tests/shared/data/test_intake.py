@@ -127,6 +127,7 @@ def test_first_example_does_not_decide_the_shape(tmp_path: Path, kind: str, odd:
     assert read(write(kind, tmp_path, [odd, *x[1:]], y), "skipped 1 ") == list(range(1, 20))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("kind", ["csv", "jsonl"])
 @pytest.mark.parametrize("at", [0, 10])
 @pytest.mark.parametrize(
@@ -191,6 +192,7 @@ def test_skipping_changes_none_of_the_callers_arrays() -> None:
     assert x.tolist() == examples()[0]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("kind", ["csv", "jsonl"])
 @pytest.mark.parametrize("zeros", [0, 5000])
 @pytest.mark.parametrize("torn", [3, 1500])

@@ -19,6 +19,7 @@ def test_result_of_the_process_is_returned(file):
     assert read_isolated(file, file.read_bytes, timeout=100) == b"a,label\n"
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("read", "timeout", "message"),
     [

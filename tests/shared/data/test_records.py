@@ -37,6 +37,7 @@ def write(request: pytest.FixtureRequest, tmp_path: Path) -> Write:
     return write
 
 
+@pytest.mark.long_cases
 def test_columns_are_matched_by_name(write: Write) -> None:
     rows = np.arange(9000)
     weather = pandas.Categorical(np.where(rows < 8000, "sun", "thunder"))
@@ -121,6 +122,7 @@ def test_nested_column_is_named_without_a_model(write: Write) -> None:
         load(write({"window": [[1, 2]], "meta": [{"sensor": "a"}], "label": [0]}))
 
 
+@pytest.mark.long
 def test_long_text_and_stray_keys_cost_no_memory(write: Write, tmp_path: Path) -> None:
     config = write({"a": [1] * 200, "b": [2] * 200, "label": ["0"] * 199 + ["x" * 1_000_000]})
     stray = tmp_path / "stray.jsonl"

@@ -72,6 +72,7 @@ def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Board:
     return made
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("error", [YEAR, 4 * DAY, -4 * DAY, -YEAR])
 def test_boots_with_a_wrong_clock_erase_nothing_not_even_what_they_stored(board: Board, error: int) -> None:
     board.boot(0, 60)
@@ -90,6 +91,7 @@ def test_what_a_wrong_clock_has_dated_still_expires(board: Board, error: int) ->
     assert board.kept() == [4 * DAY, 4 * DAY + HOUR]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("first_times", [(), (YEAR,), (-YEAR,)])
 def test_board_that_is_on_for_a_minute_a_day_erases_one_boot_late(board: Board, first_times: tuple[int, ...]) -> None:
     board.boot(0)

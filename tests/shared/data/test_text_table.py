@@ -50,6 +50,7 @@ def test_ambiguous_table_is_rejected_with_the_error_location(raw: bytes, message
 CELLS = st.sampled_from(["1", "2.5", "3", "4", "", " ", " 5", "#6", '"7"', "X", "LABEL", "\ufeffX", "a"])
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(CELLS, min_size=1, max_size=3).map(",".join), min_size=1, max_size=2))
 @settings(derandomize=True, max_examples=200)
 def test_block_of_plain_lines_gives_the_same_rows_as_single_lines(lines):

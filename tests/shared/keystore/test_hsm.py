@@ -52,6 +52,7 @@ def test_a_saved_key_signs_again_after_the_token_has_ended_its_session(uri: str,
     assert second.sign(b"data") == signature
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
@@ -81,6 +82,7 @@ def test_targets_key_rotated_to_an_hsm_token_signs_metadata(
     assert call(capsys, "keys", "sign", "--key", uri, "--keys", keys)[1]["active"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["coordinator", "c-2"])
 def test_identity_with_hsm_key_loads_without_the_pin(uri: str, tmp_path: Path, name: str) -> None:
     where = "--keys", str(tmp_path / "keys")

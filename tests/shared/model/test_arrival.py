@@ -35,12 +35,14 @@ def test_a_built_in_model_did_not_arrive_trained(name: str) -> None:
     assert not zoo.load_card(name).arrived_trained
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("options", "expected"), [({}, True), ({"add_classes": 1}, True), ({"classes": 3}, False)])
 def test_an_imported_model_can_forget_unless_its_head_is_new(options: dict[str, int], expected: bool) -> None:
     card = imported(DIGITS_INT8.read_bytes(), **options).card
     assert (card.arrived_trained, card.can_forget) == (expected, expected)
 
 
+@pytest.mark.long
 def test_a_model_that_rehearses_arrived_trained_but_cannot_forget() -> None:
     card = imported(DIGITS_INT8.read_bytes(), examples=PICTURES, rehearse=True).card
     assert (card.arrived_trained, card.can_forget) == (True, False)

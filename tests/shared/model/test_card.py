@@ -124,6 +124,7 @@ def test_oversized_card_is_rejected_before_parsing():
     assert caught.value.reason is RejectReason.TOO_LARGE
 
 
+@pytest.mark.long
 @given(st.data())
 def test_corrupt_bytes_decode_or_raise_the_documented_error(data):
     raw = bytearray(RAW)

@@ -40,6 +40,7 @@ def as_coco(pictures):
     return coco
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("seed", range(3))
 def test_ap50_of_crowded_pictures_with_tied_scores_equals_that_of_pycocotools(seed: int) -> None:
     rng = np.random.default_rng(seed)

@@ -37,6 +37,7 @@ def data(made: BuiltModel, n: int, seed: int = 7):
     return x, rng.integers(0, made.card.classes, n)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_loss_gradients_and_scores_match_tensorflow(name):
     expected = np.load(VECTORS / f"model_{name}.npz")
@@ -274,6 +275,7 @@ def test_get_weights_falls_back_to_the_public_runner_api(digits, monkeypatch):
     assert fresh(digits).get_weights().tobytes() == expected.tobytes()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["digits", "wrist"])
 @pytest.mark.parametrize("options", [{"delegate": False}, {"num_threads": 3}, {"delegate": False, "num_threads": 3}])
 def test_training_result_is_independent_of_runtime_options(name, options):

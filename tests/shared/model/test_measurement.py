@@ -60,6 +60,7 @@ def test_auc_of_nearly_untrained_model_is_close_to_scikit_learn(classes: int) ->
     assert found.values["auc"] == pytest.approx(roc_auc_score(y, chances, multi_class="ovr"), abs=0.01)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("confidence", [0.3, 1, 3])
 def test_a_single_sigmoid_is_scored_by_its_positive_class(confidence: float) -> None:
     y, logits, _ = scored(2, N)

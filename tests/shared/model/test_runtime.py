@@ -20,12 +20,14 @@ for _ in range(2):
 COMMAND = (sys.executable, "-c", INFER_TWICE + DESCRIBE_RUNTIME)
 
 
+@pytest.mark.long
 def test_working_xnnpack_is_reported_and_prints_nothing() -> None:
     done = subprocess.run(COMMAND, capture_output=True, text=True, check=True)
     assert done.stdout.endswith("; XNNPACK is in use\n")
     assert done.stderr == ""
 
 
+@pytest.mark.long
 def test_hidden_cpuinfo_causes_one_warning_next_to_the_runtimes_own_error() -> None:
     script = """exec unshare -rmpf sh -c 'mount -t proc -o subset=pid proc /proc && exec "$@"' - "$@" """
     confined = ("sh", "-c", script, "-")

@@ -119,6 +119,7 @@ def test_step_allowance_is_capped_for_large_version_gaps() -> None:
     assert large(bound, 1.5, versions=-4), "nor does one that goes back"
 
 
+@pytest.mark.long
 @given(st.lists(st.floats(0.0, 1.0), min_size=1, max_size=12))
 def test_steps_within_the_bound_satisfy_the_cumulative_bound(steps: list[float]) -> None:
     bound, file = StepBound(1.0 + 1e-6), FILE

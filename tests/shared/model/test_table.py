@@ -30,6 +30,7 @@ def tables(draw: st.DrawFn) -> tuple[WeightTable, int]:
     return WeightTable(tensors=slots), end + draw(st.integers(0, 9))
 
 
+@pytest.mark.long
 @given(tables(), st.integers(0, 2**32 - 1))
 def test_written_weights_are_read_back_and_nothing_else_changes(table_and_size, seed):
     table, size = table_and_size

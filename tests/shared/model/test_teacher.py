@@ -28,6 +28,7 @@ def trained(built):
     return changed(built, lambda weights: weights + 1)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["int8", "last layer", "lstm"])
 def test_import_reads_its_first_weights_from_the_original(name) -> None:
     file = loop_model("lstm") if name == "lstm" else ORIGINAL
@@ -53,6 +54,7 @@ def test_blends_add_no_weights_to_an_import() -> None:
     assert len(with_blends.data) < len(without.data) + 10_000
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

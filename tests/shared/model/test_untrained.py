@@ -74,6 +74,7 @@ def test_a_list_of_unnamed_arrays_is_untrained_while_its_bias_is_constant(
     assert is_untrained(*build_from_tensors(tensors, name="client", classes=10)) == untrained
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("options", "untrained"), [({}, False), ({"add_classes": 1}, False), ({"classes": 3}, True)])
 def test_an_imported_model_is_trained_unless_its_head_is_new(options: dict[str, int], untrained: bool) -> None:
     built = imported(DIGITS_INT8.read_bytes(), **options)
@@ -108,6 +109,7 @@ def trained_kernel(rng, outputs: int, inputs: int):
     return rng.normal(size=(outputs, inputs)), None
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("units", [(4, 16, 2), (40, 30, 3)])
 @pytest.mark.parametrize(
     ("base", "head", "untrained"),
@@ -147,6 +149,7 @@ async def test_the_first_release_is_a_trained_version(world: World, north: Scrip
     assert named(world) == [2]
 
 
+@pytest.mark.long
 async def test_a_version_that_still_guesses_is_not_the_first_release(world: World, north: ScriptedGateway) -> None:
     north.correct = 2
     await rounds(world, north, 3)
@@ -156,6 +159,7 @@ async def test_a_version_that_still_guesses_is_not_the_first_release(world: Worl
     )
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("accuracy", "released"), [(0.21, []), (0.6, [2])])
 async def test_a_published_model_is_not_released_if_it_guesses_on_the_validation_set(
     world: World, tmp_path: Path, accuracy: float, released: list[int]
@@ -165,6 +169,7 @@ async def test_a_published_model_is_not_released_if_it_guesses_on_the_validation
     assert named(world) == released
 
 
+@pytest.mark.long
 async def test_a_model_trained_elsewhere_is_released_and_is_a_rollback_target(
     world: World, north: ScriptedGateway, tmp_path: Path
 ) -> None:

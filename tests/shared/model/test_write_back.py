@@ -56,6 +56,7 @@ def test_int8_file_keeps_its_interface_and_gets_the_trained_accuracy() -> None:
     assert (len(written), activation_scales(written)) == (len(ORIGINAL), activation_scales(ORIGINAL))
 
 
+@pytest.mark.long
 def test_weights_that_outgrow_their_scale_widen_it_instead_of_saturating() -> None:
     built, (x, _) = imported(ORIGINAL), digits(600, 700)
     first = built.card.table.splits()[0]
@@ -90,6 +91,7 @@ def test_change_of_less_than_half_a_step_in_every_weight_survives_in_each_filter
     assert moved.any()
 
 
+@pytest.mark.long
 def test_float_file_gets_exactly_the_trained_weights() -> None:
     original, x = encode(perceptron(6, 9, 4).model), numbers(5, 6)
     built = imported(original)
@@ -98,6 +100,7 @@ def test_float_file_gets_exactly_the_trained_weights() -> None:
     assert run_as_application(write_back(trained, built.card).data, x) == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.long
 def test_other_file_new_head_other_origin_and_diverged_weights_are_rejected() -> None:
     built, widened, keras = imported(ORIGINAL), imported(ORIGINAL, classes=11), zoo.load("digits")
     with pytest.raises(ConfigError, match="Use the file that was imported"):
@@ -128,6 +131,7 @@ def test_weights_that_another_subgraph_shares_are_not_written_back() -> None:
         write_back(changed(built, lambda weights: weights + 1), built.card)
 
 
+@pytest.mark.long
 def test_weight_without_a_place_and_negative_variance_are_rejected() -> None:
     built = imported(ORIGINAL, examples=digits(0, 8)[0])
     first, *others = built.card.tensors
@@ -157,6 +161,7 @@ def test_weights_whose_scale_cannot_grow_are_reported_as_clipped(tmp_path, capsy
     assert "2 of 6 in batch_matmul_0/right" in said["warning"]
 
 
+@pytest.mark.long
 def test_only_weights_and_their_scales_change_and_an_appended_archive_stays() -> None:
     original = ORIGINAL + b"packed labels"
     built = imported(original, examples=digits(0, 8)[0])
@@ -174,6 +179,7 @@ def test_only_weights_and_their_scales_change_and_an_appended_archive_stays() ->
     assert without_weights(written) == without_weights(original)
 
 
+@pytest.mark.long
 def test_card_covers_the_original_and_rejects_one_among_the_weights() -> None:
     built = imported(ORIGINAL)
     card, origin = built.card, built.card.origin
@@ -186,6 +192,7 @@ def test_card_covers_the_original_and_rejects_one_among_the_weights() -> None:
             ModelCard.decode(moved.encode())
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("kernel", "problem"), [(0, "is not a weight"), (9999, "no tensor 9999"), (1, "overlap")])
 def test_card_that_names_an_activation_no_tensor_or_another_layers_kernel_is_rejected(kernel, problem) -> None:
     built = imported(perceptron(4, 4, 4))
@@ -196,6 +203,7 @@ def test_card_that_names_an_activation_no_tensor_or_another_layers_kernel_is_rej
         write_back(built.data, replace(built.card, origin=replace(built.card.origin, layers=layers)))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("value", [1e6, 3e38])
 def test_weights_that_no_runtime_would_load_are_rejected(value) -> None:
     built = imported(ORIGINAL)

@@ -26,6 +26,7 @@ def page(role: MetricSource) -> tuple[dict[str, float], bytes]:
     return values, generate_latest(samples)
 
 
+@pytest.mark.long_cases
 @pytest.mark.needs("promtool")
 @pytest.mark.parametrize("role", MetricSource)
 def test_rendered_metrics_pass_promtool_check(role: MetricSource) -> None:

@@ -69,6 +69,7 @@ async def test_endpoint_listens_only_on_the_family_of_its_address(listen: str, r
         assert [host for host in ("127.0.0.1", "::1") if accepts(host, server.port)] == [reachable]
 
 
+@pytest.mark.long
 async def test_health_readiness_and_metrics_endpoints_report_service_state() -> None:
     role = Somebody()
     with serving(role) as server:
@@ -97,6 +98,7 @@ async def test_head_request_returns_headers_without_a_body() -> None:
         assert answer.endswith(b"\r\n\r\n")
 
 
+@pytest.mark.long
 async def test_blocked_disk_read_does_not_delay_health_checks() -> None:
     role = Somebody()
     with serving(role) as server:
@@ -109,6 +111,7 @@ async def test_blocked_disk_read_does_not_delay_health_checks() -> None:
         assert (await metrics)[0] == 200
 
 
+@pytest.mark.long
 async def test_blocked_event_loop_makes_all_endpoints_return_503() -> None:
     with serving(Somebody(), patience=0.05) as server, concurrent.futures.ThreadPoolExecutor(1) as threads:
         for path in ("/healthz", "/readyz", "/metrics"):
@@ -117,6 +120,7 @@ async def test_blocked_event_loop_makes_all_endpoints_return_503() -> None:
             assert (status, body) == (503, "the event loop has made no progress for 0.05 s\n")
 
 
+@pytest.mark.long
 async def test_internal_error_returns_500_with_details_only_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     role = Somebody()
     role.broken = True
@@ -134,6 +138,7 @@ async def test_monitoring_server_is_disabled_without_a_listen_address() -> None:
     server.close()
 
 
+@pytest.mark.long
 async def test_listen_address_in_use_raises_config_error() -> None:
     with serving(Somebody()) as server, pytest.raises(ConfigError, match="cannot listen on"):
         MonitoringServer(MonitoringConfig(listen=f"127.0.0.1:{server.port}"), Somebody())
@@ -146,6 +151,7 @@ def is_dropped(server: MonitoringServer, request: bytes) -> bool:
     return True
 
 
+@pytest.mark.long
 async def test_an_oversized_or_unfinished_request_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fleetfed.shared.monitoring.server._REQUEST_TIMEOUT_SECONDS", 0.2)
     with serving(Somebody()) as server:

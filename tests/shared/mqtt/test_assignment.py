@@ -42,6 +42,7 @@ def child_in(directory: Path, settings: str = "") -> Path:
     return directory / "gateway.toml"
 
 
+@pytest.mark.long
 @given(HOSTS, PORTS)
 @example("a:..", 1)
 def test_device_starts_with_the_address_that_it_stored_or_else_with_its_old_one(host: str, port: int) -> None:
@@ -57,6 +58,7 @@ def test_device_starts_with_the_address_that_it_stored_or_else_with_its_old_one(
         assert broker.host.encode("idna").decode() == broker.host, "the resolver takes it as it is"
 
 
+@pytest.mark.long
 @given(HOSTS, PORTS)
 @example("a:..", 1)
 def test_child_gateway_starts_with_the_address_that_it_stored_or_else_with_its_old_one(host: str, port: int) -> None:

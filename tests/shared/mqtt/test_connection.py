@@ -79,6 +79,7 @@ async def test_canceled_publish_keeps_its_slot_in_the_inflight_window(peer: Make
             await asyncio.wait_for(one.session.publish("work", b"y"), 0.05)
 
 
+@pytest.mark.long
 async def test_connection_to_unresponsive_server_times_out_and_is_retried(peer: MakePeer) -> None:
     with RawBroker([], silent=True) as broker:
         config = ConnectionConfig(
@@ -90,6 +91,7 @@ async def test_connection_to_unresponsive_server_times_out_and_is_retried(peer: 
         assert one.session.statistics().failed_connects >= 2
 
 
+@pytest.mark.long_cases
 async def test_reconnect_timeout_triggers_no_protocol_fallback_or_diagnosis(
     any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +112,7 @@ async def test_reconnect_timeout_triggers_no_protocol_fallback_or_diagnosis(
     assert one.session._backoff.bound == 1000.0
 
 
+@pytest.mark.long_cases
 async def test_connack_timeout_is_extended_after_the_tls_handshake(
     any_broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +129,7 @@ async def test_connack_timeout_is_extended_after_the_tls_handshake(
     assert (caught.value.timed_out, caught.value.closed) == (True, False)
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_frozen_broker_is_detected_by_keepalive(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
@@ -138,6 +142,7 @@ async def test_frozen_broker_is_detected_by_keepalive(
     await one.until(lambda: len(one.connects) == 2)
 
 
+@pytest.mark.long_cases
 async def test_oversized_message_or_invalid_topic_is_rejected_locally(
     any_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -153,6 +158,7 @@ async def test_oversized_message_or_invalid_topic_is_rejected_locally(
     assert one.losses == []
 
 
+@pytest.mark.long_cases
 async def test_publish_on_an_aborted_connection_raises_session_lost(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"))
     one.session._connection.abort("cut")

@@ -41,6 +41,7 @@ def test_expired_certificate_diagnosis_reports_expiry_and_current_time(fleet_pki
     assert find_local_problem(dataclasses.replace(config, client_certificate=False), now=unix_ms()) == ""
 
 
+@pytest.mark.long_cases
 async def test_client_with_expired_certificate_reports_the_cause_and_warns_once(
     any_broker: RunningBroker, peer: MakePeer, fleet_pki: FleetPki, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -54,6 +55,7 @@ async def test_client_with_expired_certificate_reports_the_cause_and_warns_once(
     assert len(warnings) == 1
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("kind", ["embedded", "mosquitto"])
 async def test_client_that_is_revoked_while_connected_names_the_cause_and_the_remedy(
     kind: str, request: pytest.FixtureRequest, peer: MakePeer, fleet_pki: FleetPki, monkeypatch: pytest.MonkeyPatch
@@ -71,6 +73,7 @@ async def test_client_that_is_revoked_while_connected_names_the_cause_and_the_re
     assert "fleetfed join --replace" in one.session.trouble.cause
 
 
+@pytest.mark.long
 def test_certificate_of_an_unknown_authority_suggests_a_replaced_hub(
     mosquitto_broker: Callable[..., RunningBroker], tmp_path: Path
 ) -> None:
@@ -91,6 +94,7 @@ def test_a_local_cause_is_dropped_once_it_has_gone(fleet_pki: FleetPki, tmp_path
     assert trouble.cause == "connection refused"
 
 
+@pytest.mark.long_cases
 async def test_session_takeover_reports_duplicate_identity_and_delays_reconnect(
     any_broker: RunningBroker, peer: MakePeer
 ) -> None:

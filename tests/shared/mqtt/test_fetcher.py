@@ -6,6 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.brokers import RunningBroker
 from fleetfed_testing.mqtt_peer import MakePeer, Peer
 
@@ -31,6 +32,7 @@ async def pass_chunks(reader: Peer, fetcher: Fetcher) -> None:
         fetcher.chunk(where, payload)
 
 
+@pytest.mark.long_cases
 async def test_interrupted_download_yields_to_another_and_then_resumes(
     any_broker: RunningBroker, peer: MakePeer, tmp_path: Path
 ) -> None:

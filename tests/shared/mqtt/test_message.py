@@ -13,6 +13,7 @@ from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.mqtt.message import WillMessage, check_topic
 
 
+@pytest.mark.long_cases
 async def test_will_payload_is_regenerated_for_each_connection(any_broker: RunningBroker, peer: MakePeer) -> None:
     watcher = await peer(any_broker.config("d-9"), "state/+")
     attempts = itertools.count()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 
+import pytest
 from fleetfed_testing.brokers import RunningBroker
 from fleetfed_testing.mqtt_peer import MakePeer
 from fleetfed_testing.proxies import Proxy
 from fleetfed_testing.waiting import eventually
 
 
+@pytest.mark.long
 async def test_byte_meter_matches_the_traffic_counted_by_a_proxy(any_broker: RunningBroker, peer: MakePeer) -> None:
     with Proxy(any_broker.port) as proxy:
         one = await peer(any_broker.config("d-1", port=proxy.port), "work")

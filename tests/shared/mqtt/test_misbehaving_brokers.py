@@ -16,6 +16,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol
 V311 = Protocol.V311
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("answer", "remembered"),
     [
@@ -39,6 +40,7 @@ async def test_client_falls_back_to_mqtt_311_on_a_legacy_broker(
         assert proxy.versions == ([5, 4, 4] if remembered else [5, 4, 5, 4])
 
 
+@pytest.mark.long
 async def test_reading_pauses_when_the_broker_ignores_receive_maximum(peer: MakePeer) -> None:
     flood = [publish_packet(b"work", b"%05d" % number + bytes(5000), mid=number) for number in range(1, 3001)]
     with RawBroker(flood) as broker:
@@ -80,6 +82,7 @@ async def test_handler_may_publish_while_reading_is_stopped(peer: MakePeer) -> N
         assert one.session.statistics().published == 300
 
 
+@pytest.mark.long
 async def test_unacknowledged_publish_keeps_queue_limit_while_handler_progresses(
     peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,6 +99,7 @@ async def test_unacknowledged_publish_keeps_queue_limit_while_handler_progresses
         waiting.cancel()
 
 
+@pytest.mark.long_cases
 async def test_immediate_disconnect_by_one_node_does_not_affect_the_next_connection(
     any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -132,6 +136,7 @@ async def test_full_queue_drops_qos_0_and_counts_it(peer: MakePeer) -> None:
         assert len(one.messages) >= 20
 
 
+@pytest.mark.long
 async def test_refused_connection_is_retried_until_the_broker_starts(
     embedded_broker: Callable[..., Embedded], peer: MakePeer
 ) -> None:

@@ -85,6 +85,7 @@ async def test_a_websocket_survives_the_pings_of_a_strict_server_during_an_uploa
         assert not one.losses
 
 
+@pytest.mark.long
 async def test_a_new_token_is_used_without_a_restart(company: Company, caplog: pytest.LogCaptureFixture) -> None:
     (company.directory / "token").write_text("old-secret")
     async with member(company.config()) as one:
@@ -94,6 +95,7 @@ async def test_a_new_token_is_used_without_a_restart(company: Company, caplog: p
     assert "secret" not in caplog.text
 
 
+@pytest.mark.long
 async def test_system_ca_setting_verifies_against_the_system_trust_store(
     company: Company, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +114,7 @@ def test_invalid_password_file_raises_config_error_at_startup(tmp_path: Path, co
     assert "xff" not in str(raised.value) + repr(raised.value.__context__)
 
 
+@pytest.mark.long_cases
 async def test_different_prefixes_isolate_members_with_the_same_id_and_topics(
     any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -131,6 +134,7 @@ async def test_different_prefixes_isolate_members_with_the_same_id_and_topics(
     assert (one.messages, two.messages) == ([("work", b"one", False)], [("work", b"two", False)])
 
 
+@pytest.mark.long_cases
 async def test_stale_subscription_outside_the_topic_prefix_delivers_nothing(
     any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:

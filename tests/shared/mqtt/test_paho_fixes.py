@@ -23,6 +23,7 @@ def text(value: str) -> bytes:
     return len(value.encode()).to_bytes(2) + value.encode()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "properties",
     [
@@ -78,6 +79,7 @@ async def test_a_failed_handshake_leaves_no_socket_open(
     gc.collect()
 
 
+@pytest.mark.long_cases
 def test_mqtt_proxy_environment_variable_is_rejected(any_broker: RunningBroker, monkeypatch) -> None:
     monkeypatch.setenv("MQTT_PROXY", "http://127.0.0.1:3128")
     with pytest.raises(ConfigError, match=r"MQTT_PROXY is not supported.*\[broker\] proxy"):

@@ -13,6 +13,7 @@ from fleetfed_testing.slow_link import SlowLink
 from fleetfed.shared.mqtt.probe import probe, wait_while_busy
 
 
+@pytest.mark.long
 async def test_probe_completes_after_queued_traffic_is_delivered(any_broker: RunningBroker, peer: MakePeer) -> None:
     link = SlowLink(rate=500_000)
     slow = await peer(any_broker.config("d-1", port=await link.open(any_broker.port)))

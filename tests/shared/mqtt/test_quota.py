@@ -75,6 +75,7 @@ async def test_idle_and_probing_connections_stay_alive_where_unsubscribe_does_no
     assert (broker.rejected, idle.losses, probing.losses) == ({}, [], [])
 
 
+@pytest.mark.long
 async def test_message_above_the_profile_size_limit_is_not_sent(broker: ManagedBroker, peer: MakePeer) -> None:
     broker.enforced = SERVICES["azure-event-grid"]
     session = (await peer(config(broker, profile=Profile.AZURE_EVENT_GRID))).session
@@ -86,6 +87,7 @@ async def test_message_above_the_profile_size_limit_is_not_sent(broker: ManagedB
     assert not broker.rejected
 
 
+@pytest.mark.long_cases
 @pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize("code", QUOTA_CODES)
 @pytest.mark.parametrize("retained", [False, True])
@@ -107,6 +109,7 @@ async def test_publish_rejected_by_quota_is_reported_and_retried(
     assert not sender.losses
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_pauses")
 async def test_a_rejected_retained_message_does_not_replace_a_newer_one(broker: ManagedBroker, peer: MakePeer) -> None:
     session = (await peer(config(broker))).session
@@ -117,6 +120,7 @@ async def test_a_rejected_retained_message_does_not_replace_a_newer_one(broker: 
     assert receiver.payloads == [b"new"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("code", [0x80, 0x83, 0x99])
 async def test_rejected_first_presence_ends_the_connection_and_the_next_one_reads_the_state(
     broker: ManagedBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture, code: int
@@ -137,6 +141,7 @@ async def test_rejected_first_presence_ends_the_connection_and_the_next_one_read
     assert (len(one.losses), one.session.trouble.cause) == (5, "")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_pauses")
 async def test_first_presence_over_a_quota_is_retried_on_its_connection_and_is_trouble_until_then(
     broker: ManagedBroker, peer: MakePeer
@@ -151,6 +156,7 @@ async def test_first_presence_over_a_quota_is_retried_on_its_connection_and_is_t
     assert (one.losses, one.session.trouble.cause) == ([], "")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_pauses")
 async def test_first_presence_over_a_quota_that_is_not_retried_ends_the_connection(
     broker: ManagedBroker, peer: MakePeer
@@ -162,6 +168,7 @@ async def test_first_presence_over_a_quota_that_is_not_retried_ends_the_connecti
     await one.until(lambda: one.losses)
 
 
+@pytest.mark.long
 async def test_retry_queue_for_rejected_publishes_is_bounded(broker: ManagedBroker, peer: MakePeer) -> None:
     session = (await peer(config(broker))).session
     broker.reject_publishes = [0x97] * 33
@@ -172,6 +179,7 @@ async def test_retry_queue_for_rejected_publishes_is_bounded(broker: ManagedBrok
         call.cancel()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("code", QUOTA_CODES)
 async def test_quota_refusal_or_disconnect_is_reported_and_retried_promptly(
     broker: ManagedBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, code: int
@@ -198,6 +206,7 @@ async def test_exceeded_subscription_quota_is_reported_and_retried(broker: Manag
     await one.until(lambda: one.connects)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_pauses")
 async def test_stale_subscriptions_of_a_crashed_process_are_removed(broker: ManagedBroker, peer: MakePeer) -> None:
     broker.enforced = Enforced(subscriptions=2)

@@ -19,6 +19,7 @@ from fleetfed.shared.mqtt.diagnosis import (
 )
 
 
+@pytest.mark.long_cases
 def test_diagnosis_reports_closed_port_and_unresolvable_host(any_broker: RunningBroker) -> None:
     config = any_broker.config("d-1")
     assert "is the broker running there?" in diagnose(dataclasses.replace(config, port=free_port()))
@@ -26,6 +27,7 @@ def test_diagnosis_reports_closed_port_and_unresolvable_host(any_broker: Running
 
 
 # PySocks leaves its socket to the garbage collector if an HTTP proxy does not answer with text.
+@pytest.mark.long_cases
 @pytest.mark.filterwarnings("ignore:unclosed <socks.socksocket:ResourceWarning")
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 @pytest.mark.needs("mosquitto")
@@ -51,6 +53,7 @@ async def test_diagnosis_through_a_proxy_reports_each_failure_cause(
     gc.collect()
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_diagnosis_reports_a_port_forbidden_by_the_proxy(company: Company) -> None:
     async with proxy("http", company.directory, only_port=443) as (port, _):
@@ -66,5 +69,6 @@ async def test_diagnosis_reports_wrong_or_missing_websocket_path(company: Compan
         assert "is a web server" in await asyncio.to_thread(diagnose, company.config(port=port), timeout=1)
 
 
+@pytest.mark.long
 def test_diagnosis_reports_a_required_client_certificate(mosquitto_broker: Callable[..., RunningBroker]) -> None:
     assert "client_certificate = true" in diagnose(mosquitto_broker().config("d-1", client_certificate=False))

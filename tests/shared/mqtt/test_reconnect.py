@@ -24,6 +24,7 @@ from fleetfed.shared.mqtt.reconnect import (
 from fleetfed.shared.mqtt.tls import TlsFiles
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(st.integers(), st.floats(0.0, 3600.0), st.integers(1, 100))
 def test_backoff_delays_stay_within_a_non_decreasing_bound(seed: int, cap: float, attempts: int) -> None:

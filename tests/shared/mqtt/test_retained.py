@@ -236,6 +236,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.long
 @given(_STEPS)
 def test_broker_converges_to_the_latest_retained_messages_after_any_failures(steps: list[tuple[object, ...]]) -> None:
     async def run() -> None:
@@ -272,6 +273,7 @@ def test_broker_converges_to_the_latest_retained_messages_after_any_failures(ste
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_retained_messages_are_republished_after_a_broker_crash(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer, tmp_path: Path
@@ -289,6 +291,7 @@ async def test_retained_messages_are_republished_after_a_broker_crash(
     await late.until(lambda: late.payloads == [b"seven"])
 
 
+@pytest.mark.long
 async def test_message_retained_during_broker_outage_is_published_after_restart(
     mosquitto_broker: Callable[..., RunningBroker], peer: MakePeer
 ) -> None:

@@ -26,6 +26,7 @@ from fleetfed.shared.mqtt.session import Session
 WILL = WillMessage(topic="state/g-1", payload=b"lost", qos=1, retain=True)
 
 
+@pytest.mark.long_cases
 async def test_messages_are_delivered_to_the_handler_in_order(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "news/#")
     two = await peer(any_broker.config("d-2"))
@@ -38,6 +39,7 @@ async def test_messages_are_delivered_to_the_handler_in_order(any_broker: Runnin
     assert one.session.statistics().version5
 
 
+@pytest.mark.long
 async def test_burst_of_500_messages_is_delivered_without_loss(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "burst")
     two = await peer(any_broker.config("d-2"))
@@ -48,6 +50,7 @@ async def test_burst_of_500_messages_is_delivered_without_loss(any_broker: Runni
     assert two.session.statistics().published == 500
 
 
+@pytest.mark.long_cases
 async def test_retained_message_is_delivered_with_the_retain_flag(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"))
     await one.session.publish("plan", b"7", retain=True)
@@ -56,6 +59,7 @@ async def test_retained_message_is_delivered_with_the_retain_flag(any_broker: Ru
     assert two.messages == [("plan", b"7", True)]
 
 
+@pytest.mark.long
 async def test_messages_queued_while_offline_are_delivered_after_reconnect(
     any_broker: RunningBroker, peer: MakePeer, fleet_pki: FleetPki
 ) -> None:
@@ -91,6 +95,7 @@ async def test_session_fails_over_to_the_next_node_when_one_stops(
     await one.until(lambda: one.payloads == [b"still here"])
 
 
+@pytest.mark.long
 async def test_each_reconnect_reports_one_loss_and_one_connect_event(any_broker: RunningBroker, peer: MakePeer) -> None:
     with Proxy(any_broker.port) as proxy:
         one = await peer(any_broker.config("d-1", port=proxy.port), "plan")
@@ -101,6 +106,7 @@ async def test_each_reconnect_reports_one_loss_and_one_connect_event(any_broker:
         assert len(one.losses) == 2
 
 
+@pytest.mark.long_cases
 async def test_denied_publish_raises_with_the_brokers_reason(
     start_any_broker: Callable[..., RunningBroker], peer: MakePeer
 ) -> None:
@@ -115,6 +121,7 @@ async def test_denied_publish_raises_with_the_brokers_reason(
     assert one.session.connected
 
 
+@pytest.mark.long
 async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
 ) -> None:
@@ -129,6 +136,7 @@ async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     await one.until(lambda: one.payloads == [b"7"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", [Protocol.V5, Protocol.V311])
 async def test_client_added_to_the_acl_between_subscribing_and_announcing_gets_the_retained_messages(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer, protocol: Protocol
@@ -151,6 +159,7 @@ async def test_client_added_to_the_acl_between_subscribing_and_announcing_gets_t
     assert not one.losses
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", [Protocol.V5, Protocol.V311])
 async def test_each_retained_message_arrives_once_after_the_first_presence_in_the_order_of_the_filters(
     any_broker: RunningBroker, peer: MakePeer, protocol: Protocol
@@ -173,6 +182,7 @@ async def test_each_retained_message_arrives_once_after_the_first_presence_in_th
     assert [topic for topic, _, _ in one.messages] == ["answers/first", *topics, "early", "late", "answers/last"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", [Protocol.V5, Protocol.V311])
 async def test_node_that_starts_before_the_presence_is_accepted_is_heard_live(
     any_broker: RunningBroker, peer: MakePeer, protocol: Protocol
@@ -183,6 +193,7 @@ async def test_node_that_starts_before_the_presence_is_accepted_is_heard_live(
     assert one.messages == [("site/b/node", b"ready", False)]
 
 
+@pytest.mark.long_cases
 async def test_backlog_that_delays_the_retained_messages_does_not_double_them(
     any_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -203,6 +214,7 @@ async def test_backlog_that_delays_the_retained_messages_does_not_double_them(
     assert one.payloads == [b"queued"] * 10 + [b"7", b"end"]
 
 
+@pytest.mark.long
 async def test_slow_handler_applies_backpressure_to_the_broker(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1", receive_maximum=10), "work")
     two = await peer(any_broker.config("d-2"))
@@ -219,6 +231,7 @@ async def test_slow_handler_applies_backpressure_to_the_broker(any_broker: Runni
     assert one.session.statistics().pauses == 0
 
 
+@pytest.mark.long_cases
 async def test_connection_duration_excludes_handler_time_after_the_loss(
     any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -240,6 +253,7 @@ async def test_connection_duration_excludes_handler_time_after_the_loss(
         assert lasted == [5.0]
 
 
+@pytest.mark.long
 async def test_handler_may_publish_while_its_window_is_full(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1", receive_maximum=2), "work")
     two = await peer(any_broker.config("d-2"), "answer")
@@ -249,6 +263,7 @@ async def test_handler_may_publish_while_its_window_is_full(any_broker: RunningB
     assert two.payloads == [b"%d" % number for number in range(100)]
 
 
+@pytest.mark.long_cases
 async def test_publish_order_is_preserved_across_qos_levels(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"))
     two = await peer(any_broker.config("d-2"), "work")
@@ -258,6 +273,7 @@ async def test_publish_order_is_preserved_across_qos_levels(any_broker: RunningB
     assert two.payloads == payloads
 
 
+@pytest.mark.long_cases
 async def test_will_is_sent_unless_the_session_disconnects_gracefully(
     any_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -283,6 +299,7 @@ async def test_will_is_sent_unless_the_session_disconnects_gracefully(
     assert watcher.payloads == [b"lost", b"gone", b"died"]
 
 
+@pytest.mark.long_cases
 async def test_unhandled_message_is_redelivered_after_a_crash(any_broker: RunningBroker, peer: MakePeer) -> None:
     class Crash(Exception):
         pass
@@ -303,6 +320,7 @@ async def test_unhandled_message_is_redelivered_after_a_crash(any_broker: Runnin
     assert again.connects == [True]
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_broker_crash_fails_pending_publishes_without_resending_them(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
@@ -325,6 +343,7 @@ async def test_broker_crash_fails_pending_publishes_without_resending_them(
     assert one.payloads == [b"marker"]
 
 
+@pytest.mark.long
 async def test_session_reconnects_and_delivers_after_broker_restart(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "work")
     await asyncio.to_thread(any_broker.restart)
@@ -334,6 +353,7 @@ async def test_session_reconnects_and_delivers_after_broker_restart(any_broker: 
     assert one.payloads == [b"after"]
 
 
+@pytest.mark.long
 async def test_subscription_changes_persist_across_reconnects(any_broker: RunningBroker, peer: MakePeer) -> None:
     with Proxy(any_broker.port) as proxy:
         one = await peer(any_broker.config("d-1", port=proxy.port), "a", "b")
@@ -355,6 +375,7 @@ async def test_subscription_changes_persist_across_reconnects(any_broker: Runnin
         assert one.payloads == [b"c", b"d", b"many/19"]
 
 
+@pytest.mark.long_cases
 async def test_publish_order_is_preserved_with_a_small_inflight_window(
     any_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -365,6 +386,7 @@ async def test_publish_order_is_preserved_with_a_small_inflight_window(
     assert one.payloads == payloads
 
 
+@pytest.mark.long_cases
 async def test_missing_tls_key_raises_config_error_at_session_creation(
     any_broker: RunningBroker, fleet_pki: FleetPki
 ) -> None:
@@ -377,6 +399,7 @@ async def test_missing_tls_key_raises_config_error_at_session_creation(
         Session(broken)
 
 
+@pytest.mark.long_cases
 async def test_session_with_gateway_certificate_publishes_and_receives(
     any_broker: RunningBroker, peer: MakePeer
 ) -> None:
@@ -385,6 +408,7 @@ async def test_session_with_gateway_certificate_publishes_and_receives(
     await gateway.until(lambda: gateway.messages)
 
 
+@pytest.mark.long_cases
 async def test_qos_0_publish_returns_without_awaiting_acknowledgment(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "beat")
     await asyncio.gather(*(one.session.publish("beat", b"%d" % number, qos=0) for number in range(100)))

@@ -34,6 +34,7 @@ async def test_failed_subscription_is_repeated_on_a_new_connection(broker: RawBr
     assert broker.accepted == 3
 
 
+@pytest.mark.long
 async def test_connection_that_may_not_read_its_state_ends_and_names_the_filter(
     broker: RawBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -79,6 +80,7 @@ async def test_filter_that_is_added_while_connecting_is_subscribed(broker: RawBr
     assert broker.requested == [["plan"], ["late"]]
 
 
+@pytest.mark.long
 async def test_subscription_that_every_node_rejects_is_logged_once_and_not_as_a_duplicate_identity(
     broker: RawBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -65,6 +65,7 @@ async def pair(any_broker: RunningBroker) -> AsyncIterator[tuple[Member, Member]
         await each.stop()
 
 
+@pytest.mark.long_cases
 async def test_slow_task_does_not_block_another_task(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     gateway.gates[""].clear()
@@ -75,6 +76,7 @@ async def test_slow_task_does_not_block_another_task(pair: tuple[Member, Member]
     await eventually(lambda: gateway.received[""] == [b"1", b"2"])
 
 
+@pytest.mark.long_cases
 async def test_each_task_receives_only_its_own_presence_changes_and_will(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     for task, payload in (("", b"ready"), ("a", b"ready"), ("a", b"resting")):
@@ -83,6 +85,7 @@ async def test_each_task_receives_only_its_own_presence_changes_and_will(pair: t
     await eventually(lambda: gateway.received == {"": [b"ready", b"lost "], "a": [b"ready", b"resting", b"lost a"]})
 
 
+@pytest.mark.long_cases
 async def test_connection_closes_gracefully_after_all_tasks_disconnect(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     for session in device.sessions.values():
@@ -92,6 +95,7 @@ async def test_connection_closes_gracefully_after_all_tasks_disconnect(pair: tup
     await eventually(lambda: gateway.received == {"": [b"bye", b"later"], "a": [b"bye", b"later"]})
 
 
+@pytest.mark.long_cases
 async def test_only_the_default_task_publishes_for_the_whole_fleet(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     device.sessions["a"].retain(TRUST, b"ignored")
@@ -100,12 +104,14 @@ async def test_only_the_default_task_publishes_for_the_whole_fleet(pair: tuple[M
     await eventually(lambda: gateway.received == {"": [], "a": [b"trust"]})
 
 
+@pytest.mark.long_cases
 async def test_message_for_an_unknown_task_is_routed_to_the_first_task(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     await device.sessions["unknown"].publish(UPDATE, b"x")
     await eventually(lambda: gateway.received == {"": [b"\xc1Tunknown\0x"], "a": []})
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("left", "kept"), [("", "a"), ("a", "")])
 async def test_broadcasts_for_a_removed_task_are_not_delivered_to_other_tasks(
     any_broker: RunningBroker, left: str, kept: str

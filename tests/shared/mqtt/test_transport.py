@@ -34,6 +34,7 @@ async def test_flood_of_ping_responses_does_not_starve_the_event_loop(peer: Make
         assert one.payloads == [b"after"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "answer",
     [None, b"\x20\xff\xff\xff\xff\xff\xff", b"\x30\xff\xff\xff\x7f", b"\x00\x00"],
@@ -50,6 +51,7 @@ async def test_connection_broken_before_connack_is_retried(peer: MakePeer, answe
         assert one.session.statistics().failed_connects >= 4
 
 
+@pytest.mark.long
 async def test_connection_is_retried_after_client_certificate_rejection(tmp_path: Path, peer: MakePeer) -> None:
     ours, theirs = FleetPki(tmp_path / "ours"), FleetPki(tmp_path / "theirs")
     stranger = theirs.client("d-1")
@@ -66,6 +68,7 @@ async def test_connection_is_retried_after_client_certificate_rejection(tmp_path
         broker.stop()
 
 
+@pytest.mark.long
 async def test_server_with_mismatched_hostname_is_not_trusted(any_broker: RunningBroker, peer: MakePeer) -> None:
     # Also this machine, and not in the broker's certificate.
     with socket.create_server(("127.0.0.2", 0)) as listener, Proxy(any_broker.port) as proxy:
@@ -77,6 +80,7 @@ async def test_server_with_mismatched_hostname_is_not_trusted(any_broker: Runnin
         assert one.session.meter.snapshot().sent > 0
 
 
+@pytest.mark.long_cases
 async def test_nagles_algorithm_is_off(any_broker: RunningBroker, peer: MakePeer) -> None:
     """With delayed acknowledgements, it adds 40 ms to each round trip."""
     connection = (await peer(any_broker.config("d-1"))).session._connection
@@ -86,6 +90,7 @@ async def test_nagles_algorithm_is_off(any_broker: RunningBroker, peer: MakePeer
     assert stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
+@pytest.mark.long
 @pytest.mark.needs("mosquitto")
 async def test_stopped_sessions_leak_no_file_descriptors(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer

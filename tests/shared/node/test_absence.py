@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -56,6 +57,7 @@ def test_member_responding_every_second_round_still_enters_backoff() -> None:
     assert play(AbsenceTracker(), "x", [False, True] * 32) == [1, 3, 5, 9, 17, 33]
 
 
+@pytest.mark.long
 @given(st.lists(st.booleans(), max_size=200))
 @example([False, True, True, True, True] * 40)
 def test_member_without_five_consecutive_responses_delays_few_rounds(answers: list[bool]) -> None:

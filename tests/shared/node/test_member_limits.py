@@ -24,6 +24,7 @@ def taken(limits: MemberLimits, member: str, count: int, now: int) -> int:
     return done
 
 
+@pytest.mark.long
 def test_message_flood_rate_limits_only_its_sender() -> None:
     limits = MemberLimits()
     assert taken(limits, "d-1", 20_000, 0) == MAX_BURST_MESSAGES + 1
@@ -31,6 +32,7 @@ def test_message_flood_rate_limits_only_its_sender() -> None:
     assert taken(limits, "d-1", 20_000, 10_000) == 10 * MAX_MESSAGES_PER_SECOND
 
 
+@pytest.mark.long
 def test_rate_limit_counts_large_message_once_and_tiny_chunks_individually() -> None:
     limits = MemberLimits()
     for frame in split(bytes(16), bytes(100_000_000)):
@@ -53,6 +55,7 @@ def test_replies_to_a_member_are_limited_to_one_per_ten_seconds() -> None:
     ]
 
 
+@pytest.mark.long
 def test_rate_limited_presence_is_processed_after_the_flood_ends() -> None:
     limits = MemberLimits()
     state = topic("d-1", Verb.STATE)
@@ -65,6 +68,7 @@ def test_rate_limited_presence_is_processed_after_the_flood_ends() -> None:
     assert limits.due(10_005) == []
 
 
+@pytest.mark.long
 def test_deferred_presence_is_not_delayed_by_a_backward_clock_jump() -> None:
     limits = MemberLimits()
     state = topic("d-1", Verb.STATE)
@@ -74,6 +78,7 @@ def test_deferred_presence_is_not_delayed_by_a_backward_clock_jump() -> None:
     assert limits.due(10_000) == [(state, b"last")]
 
 
+@pytest.mark.long
 def test_newer_presence_supersedes_a_deferred_one() -> None:
     limits = MemberLimits()
     state = topic("d-1", Verb.STATE)

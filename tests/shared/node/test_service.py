@@ -73,6 +73,7 @@ class Idler(Service):
         return dict(json.loads(path.read_text())) if path.exists() else {}
 
 
+@pytest.mark.long
 async def test_service_writes_its_status_and_shuts_down_gracefully(tmp_path: Path) -> None:
     idler = Idler(tmp_path)
     running = asyncio.create_task(idler.run())
@@ -99,6 +100,7 @@ async def test_a_task_that_is_added_to_a_running_process_gets_the_format_marker(
     ).read_bytes()
 
 
+@pytest.mark.long
 async def test_idle_service_stays_healthy_and_rewrites_its_status_only_after_a_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

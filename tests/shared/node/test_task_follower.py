@@ -6,6 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ class Follower:
         self.starts += 1
 
 
+@pytest.mark.long
 @given(st.lists(st.text() | st.text("ab \n", max_size=3) | st.sampled_from(["default", "plan", "camera"])))
 def test_any_announced_tasks_load_and_cause_at_most_one_restart(names: list[str]) -> None:
     with TemporaryDirectory() as state:

@@ -84,6 +84,7 @@ def test_patch_error_is_within_half_a_level_and_kept_in_the_residual(bits: int) 
         at += slot.size
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("bits", "bound"), [(0, 0.015), (2, 0.09), (3, 0.03), (4, 0.015), (8, 0.001)])
 def test_patch_residual_bounds_the_error_over_many_patches(bits: int, bound: float) -> None:
     """The error after thirty patches is about one level, not the sum of thirty, also where a level exceeds the step."""
@@ -127,6 +128,7 @@ def test_zero_step_produces_a_minimal_patch() -> None:
     assert bytes(apply_patch(base, TABLE, made.patch)) == base
 
 
+@pytest.mark.long
 @given(st.integers(0, 2**32), st.sampled_from([0, 2, 4, 8, 16]), st.floats(1e-6, 1e3))
 def test_patch_reproduces_the_target_for_any_step_and_bits(seed: int, bits: int, scale: float) -> None:
     base = file_of()
@@ -200,6 +202,7 @@ def test_patch_with_invalid_scale_is_rejected_as_out_of_range(scale: float) -> N
     assert rejected(lambda: apply_patch(base, TABLE, bad)) is RejectReason.OUT_OF_RANGE
 
 
+@pytest.mark.long
 @given(st.integers(0, 3000), st.integers(1, 255))
 def test_patch_with_flipped_byte_never_produces_a_wrong_file(at: int, flip: int) -> None:
     base, made = patched()

@@ -22,6 +22,7 @@ def moved(by: float) -> bytes:
     return b"head" + (BEFORE + step).astype("<f4").tobytes() + b"END"
 
 
+@pytest.mark.long
 @given(st.integers(0, 50).flatmap(lambda size: st.tuples(*2 * [st.binary(min_size=size, max_size=size)])))
 def test_file_patch_reconstructs_any_target_of_equal_length(files: tuple[bytes, bytes]) -> None:
     base, target = files

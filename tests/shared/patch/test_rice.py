@@ -14,6 +14,7 @@ from fleetfed.shared.patch import rice
 from tests.vectors import second_numbers
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(-3, 3) | st.integers(-(2**15), 2**15 - 1), min_size=1), st.binary(max_size=9))
 def test_rice_code_round_trips_and_returns_trailing_bytes(numbers: list[int], after: bytes) -> None:
     code = rice.encode(np.array(numbers, np.int16))

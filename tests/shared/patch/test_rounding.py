@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
@@ -10,6 +11,7 @@ from hypothesis.extra.numpy import array_shapes, arrays
 from fleetfed.shared.patch.rounding import Floats, round_balanced
 
 
+@pytest.mark.long
 @given(arrays(np.float64, array_shapes(max_dims=5, max_side=5), elements=st.floats(-1e4, 1e4) | st.floats(-1, 1)))
 def test_balanced_rounding_errors_cancel_per_unit_and_input_channel(values: Floats) -> None:
     rounded = round_balanced(values)

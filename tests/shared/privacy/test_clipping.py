@@ -41,6 +41,7 @@ def test_clipped_and_rounded_vector_norm_never_exceeds_the_clip(
     assert made.was_clipped == (float(np.linalg.norm(delta)) * grid.limit > unrounded_norm(clip, dimension))
 
 
+@pytest.mark.long
 @given(dimension=st.integers(1, 10**8), per_root=st.floats(1.0, 1000))
 def test_unrounded_norm_is_the_inverse_of_rounded_norm(dimension: int, per_root: float) -> None:
     norm = max(1.0, per_root * math.sqrt(dimension))
@@ -107,6 +108,7 @@ print(clipping.squared_norm(made.values), int(made.values.min()), int(made.value
 """
 
 
+@pytest.mark.long
 def test_norm_bound_holds_with_python_assertions_disabled() -> None:
     """`python -O` removes assertions with all that they call: nothing that privacy rests on may be in one."""
     told = subprocess.run([sys.executable, "-O", "-c", _UNLUCKY], capture_output=True, text=True, check=True).stdout

@@ -32,6 +32,7 @@ def test_gaussian_privacy_cost_matches_the_specification() -> None:
         check_promise(privacy(epsilon=7.28), 1000)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "change",
     [

@@ -106,6 +106,7 @@ def test_device_value_limit_excludes_the_headroom_for_gateway_noise() -> None:
     assert ring.own_limit == 127 < ring.limit(1)
 
 
+@pytest.mark.long
 @given(seed=st.integers(0, 2**32), devices=st.integers(1, 20), sites=st.integers(1, 4))
 @settings(max_examples=25, deadline=None)
 def test_noised_sums_pass_every_check_and_hold_sum_plus_noise(seed: int, devices: int, sites: int) -> None:

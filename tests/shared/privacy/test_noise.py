@@ -72,6 +72,7 @@ def test_noise_has_zero_mean_and_the_requested_variance(
     assert samples.var() == pytest.approx(sigma**2, rel=5 * math.sqrt(2 / N))
 
 
+@pytest.mark.long
 def test_noise_with_large_sigma_has_uniform_low_order_bits() -> None:
     samples = noise.discrete_gaussian(N, 5e6, KEY)
     assert samples.std() == pytest.approx(5e6, rel=0.02)
@@ -103,6 +104,7 @@ def test_out_of_range_or_non_finite_sigma_is_rejected() -> None:
                 sample(1, sigma, KEY)
 
 
+@pytest.mark.long
 def test_fast_magnitude_lookup_matches_binary_search() -> None:
     rng = np.random.default_rng(1)
     uniform = rng.integers(0, 2**64, 20_000, dtype=np.uint64)

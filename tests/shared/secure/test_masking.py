@@ -128,6 +128,7 @@ def test_every_bit_of_the_header_is_signed(rnd: MaskedRound, update: SignedMessa
         assert {reasons[8 * at + bit] for at in place for bit in range(8)} <= expected, place
 
 
+@pytest.mark.long
 def test_every_bit_of_the_body_is_hashed(rnd: MaskedRound, update: SignedMessage) -> None:
     raw, start = update.encode(), 8 * update.header.size
     found = Counter(reason_of(partial(receive, rnd, flipped(raw, bit))) for bit in range(start, 8 * len(raw)))

@@ -60,6 +60,7 @@ def test_negated_mask_restores_the_original_words(library: str, words: int) -> N
     assert (now == before).all()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("count", [0, 1, 2, 63, 64, 65, 130])
 def test_batch_masking_equals_sequential_masking(library: str, count: int) -> None:
     keys = [bytes([i]) * 32 for i in range(count)]
@@ -121,6 +122,7 @@ def test_mask_words_are_uniformly_distributed() -> None:
     assert (abs(ones - words / 2) < 5 * math.sqrt(words) / 2).all()
 
 
+@pytest.mark.long
 def test_cryptography_is_imported_only_on_first_masking() -> None:
     """In a process of its own: this one has loaded everything already."""
     code = (

@@ -79,6 +79,7 @@ def test_masked_sum_is_exact_for_any_arrival_order_and_tree(
     assert (masked - each.add(each.masks[i] for i in members) == each.total(set(members))).all()
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(cases, deliveries, st.sets(st.integers(0, DEVICES - 1)))
 def test_masked_sum_is_exact_after_subtracting_uncommitted_updates(

@@ -56,6 +56,7 @@ def test_printable_leaves_safe_text_unchanged(text: str) -> None:
     assert printable(text) == text
 
 
+@pytest.mark.long
 @given(text=TEXT)
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_all_output_functions_escape_control_characters(text: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -22,6 +22,7 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_command_with_missing_dependency_names_the_extra_to_install(name: str) -> None:
     module, library, extra = SCRIPTS[name]
@@ -60,6 +61,7 @@ def test_missing_fleetfed_module_is_not_reported_as_a_missing_extra() -> None:
         raise ModuleNotFoundError(name="fleetfed.gone")
 
 
+@pytest.mark.long
 def test_untested_paho_is_rejected_with_both_versions() -> None:
     code = "import paho.mqtt; paho.mqtt.__version__ = '2.20.1'; import fleetfed.shared.mqtt.network"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -123,6 +123,7 @@ def test_errors_and_non_rejection_messages_are_never_rate_limited(limited: Lines
     assert len(limited.texts) == 100
 
 
+@pytest.mark.long
 def test_rejection_log_volume_is_bounded_for_many_senders(limited: Lines) -> None:
     for number in range(5000):
         say("rejected", at=100, reason="late", device=f"d-{number}")

@@ -47,6 +47,7 @@ def path(tmp_path: Path) -> Path:
         return shutil.copytree(original.parent, tmp_path / "state") / original.name
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("lost", [{0}, {9}, {2, 4}])
 def test_corrupt_pages_cost_only_their_own_rows(path: Path, lost: set[int]) -> None:
     for number in lost:
@@ -57,6 +58,7 @@ def test_corrupt_pages_cost_only_their_own_rows(path: Path, lost: set[int]) -> N
     assert kept_pages(path) == set(range(10)) - lost
 
 
+@pytest.mark.long
 def test_machine_is_restored_from_its_readings_if_its_table_is_lost(path: Path) -> None:
     with closing(sqlite3.connect(path)) as db:
         (page,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'machines'").fetchone()

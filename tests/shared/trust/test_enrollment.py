@@ -61,6 +61,7 @@ def test_enrollment_request_round_trips_with_its_public_key() -> None:
     assert REQUEST_SEAL.close(ASK, DEVICE)[36:100] == DEVICE.sign(signed)
 
 
+@pytest.mark.long
 @settings(max_examples=100)
 @given(position=st.integers(0, len(REQUEST_SEAL.close(ASK, DEVICE)) - 1), flip=st.integers(1, 255))
 def test_any_flipped_byte_of_a_request_is_rejected(position: int, flip: int) -> None:

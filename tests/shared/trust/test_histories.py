@@ -419,6 +419,7 @@ class TrustHistory(RuleBasedStateMachine):
         self.no_member_goes_back()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("at_maximum", "ahead"), [(True, 0), (False, 0), (False, 1)])
 def test_every_device_serves_the_successors_release_whatever_a_thief_signed(at_maximum: bool, ahead: int) -> None:
     history = TrustHistory()

@@ -296,6 +296,7 @@ def test_stored_bundle_of_another_format_is_dropped_but_its_root_stays(tmp_path:
     assert store.apply_bundle(owners.bundle(), now=NOW)
 
 
+@pytest.mark.long
 def test_state_file_with_any_flipped_bit_is_restored_from_its_copy(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity = member(owners, "d-1")
@@ -456,6 +457,7 @@ def test_tuf_is_imported_while_optional_libraries_are_hidden(tmp_path: Path, mon
     assert "cryptography" not in sys.modules
 
 
+@pytest.mark.long
 def test_tuf_is_imported_lazily_without_heavy_dependencies() -> None:
     program = """
 import sys

@@ -84,6 +84,7 @@ def test_correctly_signed_message_is_accepted() -> None:
     assert (header.fields.round, certificate.id, certificate.owner) == (3, "d-1", "someone")
 
 
+@pytest.mark.long
 @settings(max_examples=150)
 @given(position=st.integers(0, len(decline()) - 1), flip=st.integers(1, 255))
 def test_any_flipped_byte_is_rejected(position: int, flip: int) -> None:

@@ -55,6 +55,7 @@ samples = st.builds(
 GOOD = Sample(count=1, ratio=0.5, raw=b"x", color=Color.RED, inner=Inner("i"))
 
 
+@pytest.mark.long
 @given(samples)
 def test_value_round_trips_and_re_encodes_to_identical_bytes(sample: Sample) -> None:
     data = encode(sample)
@@ -69,6 +70,7 @@ def test_arbitrary_bytes_raise_remote_protocol_error(data: bytes) -> None:
         decode(Sample, data, limit=10_000)
 
 
+@pytest.mark.long
 @given(samples, st.data())
 def test_a_truncated_message_is_rejected(sample: Sample, data: st.DataObject) -> None:
     encoded = encode(sample)

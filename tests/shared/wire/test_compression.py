@@ -45,6 +45,7 @@ def test_frame_with_wrong_or_missing_content_size_is_rejected() -> None:
     assert rejected(unsized, len(DATA)) is RejectReason.DECOMPRESSION
 
 
+@pytest.mark.long
 def test_decompression_bomb_is_rejected() -> None:
     bomb = compress(bytes(100_000_000), level=19)
     assert len(bomb) < 20_000

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ from fleetfed.shared.wire.results import (
 identifiers = st.binary(min_size=16, max_size=16).map(lambda raw: bytes(each % 2 for each in raw))
 
 
+@pytest.mark.long
 @given(st.sets(identifiers, max_size=40), identifiers)
 def test_packed_ids_round_trip_and_lookup_matches_only_whole_ids(packed: set[bytes], other: bytes) -> None:
     names = pack_ids(packed)

@@ -49,6 +49,7 @@ def crowded(number: int, **quorum: int) -> tuple[Plan, Digest]:
     return replace(plan, quorum=replace(plan.quorum, **quorum)), digest(b"%d" % number)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("devices", "minimum", "selected"), [(20, 1, 20), (21, 1, 18), (500, 1, 18), (500, 20, 20)])
 def test_gateway_selects_devices_up_to_the_cohort_cap(devices: int, minimum: int, selected: int) -> None:
     names, ever = [f"d-{number}" for number in range(devices)], set[str]()
@@ -61,6 +62,7 @@ def test_gateway_selects_devices_up_to_the_cohort_cap(devices: int, minimum: int
     assert len(ever) >= min(devices, 100), "others in each round"
 
 
+@pytest.mark.long
 def test_selection_of_unlisted_devices_keeps_a_margin_below_the_cohort_cap() -> None:
     for number in range(10):
         plan, plan_hash = crowded(number, cohort_cap=1000)
@@ -80,6 +82,7 @@ def test_fraction_prefix_can_only_reduce_the_plan_selection() -> None:
             split_fraction(bad)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("size", "owners"), [(5, 1), (12, 1), (12, 2), (40, 1)])
 def test_site_gets_a_cohort_or_nobody_and_each_device_keeps_its_probability(size: int, owners: int) -> None:
     fleet, counts = SignedFleet(), Counter[str]()

@@ -22,6 +22,7 @@ ids = st.from_regex(r"[a-z0-9_-]{1,48}", fullmatch=True)
 uses = [(verb, kind) for verb, rule in VERB_RULES.items() for kind in rule.kinds]
 
 
+@pytest.mark.long
 @given(fleet=ids, site=ids, member=ids, use=st.sampled_from(uses))
 def test_member_topic_round_trips_through_parse(
     fleet: str, site: str, member: str, use: tuple[Verb, MemberKind]
@@ -35,6 +36,7 @@ def test_member_topic_round_trips_through_parse(
     assert len(topic) <= 200
 
 
+@pytest.mark.long
 @given(fleet=ids, site=ids, digest=st.binary(min_size=16, max_size=32), index=st.integers(0, 8191))
 def test_blob_topic_round_trips_through_parse(fleet: str, site: str, digest: bytes, index: int) -> None:
     assert parse(SiteTopics(fleet, site).blob(digest, index)) == BlobTopic(fleet, site, digest[:16], index)

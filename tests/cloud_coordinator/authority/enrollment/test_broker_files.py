@@ -114,6 +114,7 @@ async def test_a_revoked_device_cannot_connect_any_more(enrollment: EnrollmentHa
             await client.close()
 
 
+@pytest.mark.long
 async def test_cloud_listener_rejects_enrolled_device_but_accepts_gateway(
     enrollment: EnrollmentHarness,
 ) -> None:
@@ -131,6 +132,7 @@ async def test_cloud_listener_rejects_enrolled_device_but_accepts_gateway(
         assert not await rejected(running.port, "g-north", enrollment.keyring.identity_directory("g-north"))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("listed", LISTED)
 def test_acl_patterns_allow_enrolled_devices_and_deny_revoked_ones(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch, listed: bool

@@ -169,6 +169,7 @@ def test_no_file_of_authority_hub_or_device_has_an_invitations_secret(enrollment
         assert not any(secret in data for secret in secrets)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "desired_state",
     [{"site": "_"}, {"owner": "Ward 3"}, {"site": "no/where"}, {"device": "g-north"}, {"device": "d/1"}],
@@ -302,6 +303,7 @@ def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: E
     assert enrollment.renew("d1", now=NOW + 2 * DAY_MS) == after
 
 
+@pytest.mark.long
 def test_years_of_renewals_leave_few_certificates_and_the_device_revocable(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", url="https://localhost")
     for now in range(NOW + 100 * DAY_MS, NOW + 800 * DAY_MS, 100 * DAY_MS):
@@ -368,6 +370,7 @@ def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHa
     assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY_MS)))) == 2
 
 
+@pytest.mark.long
 def test_restored_registry_gets_the_later_decisions_from_the_audit_log(enrollment: EnrollmentHarness) -> None:
     locked, unlocked = (enrollment.enroll(name, url="https://localhost").certificate.id for name in ("d1", "d2"))
     unused = enrollment.new_token()
@@ -388,6 +391,7 @@ def test_restored_registry_gets_the_later_decisions_from_the_audit_log(enrollmen
     assert enrollment.rejection(enrollment.request("d4", unused.text)) is RejectReason.BAD_TOKEN
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "steps", ["join backup delete restore", "backup join delete restore", "backup join restore delete"]
 )
@@ -435,6 +439,7 @@ def test_operator_cannot_unlock_a_revoked_device(enrollment: EnrollmentHarness) 
         enrollment.enroller.unlock([name], operator_id="bob", now=NOW)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["g-north", "3", "i-0000000100"])
 def test_hub_locks_out_only_its_own_devices_and_invitations(enrollment: EnrollmentHarness, name: str) -> None:
     with pytest.raises(ConfigError, match=r"not enrolled at|nor an open invitation"):
@@ -444,6 +449,7 @@ def test_hub_locks_out_only_its_own_devices_and_invitations(enrollment: Enrollme
 # --- The right itself ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("role", [role for role in Role if role is not Role.DEVICE])
 def test_verifiers_reject_non_device_certificate_from_enroller(enrollment: EnrollmentHarness, role: Role) -> None:
     key = SigningKey.generate()
@@ -495,6 +501,7 @@ def test_moved_device_renews_for_its_new_site_and_is_revoked_at_the_old_one(enro
     assert not list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))
 
 
+@pytest.mark.long
 def test_one_token_admits_twenty_indistinguishable_boards_but_no_known_board_twice(
     enrollment: EnrollmentHarness,
 ) -> None:

@@ -30,6 +30,7 @@ async def silent_connections(port: int, addresses: list[str]) -> AsyncIterator[l
             writer.close()
 
 
+@pytest.mark.long
 async def test_connection_without_handshake_is_closed_after_timeout(enrollment: EnrollmentHarness) -> None:
     async with (
         serving(enrollment, seconds=0.1) as (service, _),
@@ -38,6 +39,7 @@ async def test_connection_without_handshake_is_closed_after_timeout(enrollment: 
         assert await reader.read() == b""
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("has_ipv6", [True, False])
 async def test_hub_listens_on_ipv4_and_on_ipv6_if_the_machine_has_it(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch, has_ipv6: bool

@@ -47,6 +47,7 @@ async def get(enrollment: EnrollmentHarness, port: int, path: str) -> tuple[int,
     return int(head.split()[1]), body
 
 
+@pytest.mark.long
 async def test_a_device_enrolls_and_renews_with_its_command_line(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -63,6 +64,7 @@ async def test_a_device_enrolls_and_renews_with_its_command_line(
         assert Identity.load(directory).certificate.not_after > identity.certificate.not_after
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 async def test_a_device_enrolls_and_renews_through_a_proxy(
     enrollment: EnrollmentHarness, scheme: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -127,6 +129,7 @@ async def test_enrollment_request_at_renewal_endpoint_is_rejected(enrollment: En
 POST = b"POST /v1/enroll HTTP/1.1\r\nHost: localhost\r\n"
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("data", "status"),
     [
@@ -155,6 +158,7 @@ async def test_invalid_http_request_gets_error_status_and_changes_nothing(
     assert not [record for record in caplog.records if record.exc_info]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("data", [b"", b"POST /v1/en", POST + b"Content-Length: 10\r\n\r\nabc"])
 async def test_incomplete_request_is_closed_after_timeout(enrollment: EnrollmentHarness, data: bytes) -> None:
     async with serving(enrollment, seconds=1.0) as (service, _):
@@ -162,6 +166,7 @@ async def test_incomplete_request_is_closed_after_timeout(enrollment: Enrollment
             assert await raw(enrollment, port_of(service), data) == b""
 
 
+@pytest.mark.long
 async def test_requests_are_rate_limited_per_address(enrollment: EnrollmentHarness) -> None:
     async with serving(enrollment, per_minute=2) as (service, url):
         port = port_of(service)
@@ -172,6 +177,7 @@ async def test_requests_are_rate_limited_per_address(enrollment: EnrollmentHarne
     assert enrollment.enroller.rejected[RejectReason.OVERLOADED] == 2
 
 
+@pytest.mark.long
 async def test_full_disk_returns_503_and_service_recovers(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +193,7 @@ async def test_full_disk_returns_503_and_service_recovers(
         assert await asyncio.to_thread(send, url, Purpose.ENROLL, request, ca=enrollment.ca)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", [REVOCATIONS_FILE, MOVES_FILE])
 async def test_hub_that_is_rolled_back_keeps_running_but_certifies_nobody_while_a_field_is_unknown(
     enrollment: EnrollmentHarness, name: str

@@ -59,6 +59,7 @@ def files_of(enrollment: EnrollmentHarness) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in paths}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("fields", "changes"),
     [
@@ -84,6 +85,7 @@ def test_harmful_renewal_is_rejected_and_changes_no_file_of_the_device(
     assert files_of(enrollment) == before
 
 
+@pytest.mark.long
 def test_device_starts_and_renews_again_after_any_answer_of_a_thief(enrollment: EnrollmentHarness) -> None:
     honest = enrollment.enroll("d1", url=URL).certificate
     directory = enrollment.path / "d1"
@@ -133,6 +135,7 @@ def test_renewal_cannot_use_up_a_devices_privacy_budget(enrollment: EnrollmentHa
     )
 
 
+@pytest.mark.long
 def test_successor_without_the_registry_takes_back_admitted_devices_and_no_revoked_one(
     enrollment: EnrollmentHarness,
 ) -> None:
@@ -195,6 +198,7 @@ def test_hub_that_reports_a_devices_former_site_neither_saves_it_from_revocation
     assert enrollment.keyring.verifier().is_revoked(second.serial)
 
 
+@pytest.mark.long
 def test_device_that_is_revoked_by_id_stays_out_under_an_admission_that_the_hub_withheld(
     enrollment: EnrollmentHarness,
 ) -> None:
@@ -222,6 +226,7 @@ def test_stolen_key_cannot_vouch_for_a_device_of_an_invitation_from_after_the_re
     assert enrollment.rejection(request) is RejectReason.NOT_ENROLLED
 
 
+@pytest.mark.long
 async def test_command_for_one_hub_is_rejected_by_its_successor(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,6 +248,7 @@ async def test_command_for_one_hub_is_rejected_by_its_successor(
     assert caught.value.reason is RejectReason.REPLAYED
 
 
+@pytest.mark.long
 def test_power_cut_at_any_write_of_the_first_renewal_at_a_new_hub_leaves_a_usable_identity(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,6 +263,7 @@ def test_power_cut_at_any_write_of_the_first_renewal_at_a_new_hub_leaves_a_usabl
     assert enrollment.renew("d1", now=NOW).issuer_key == enrollment.enroller.identity.key.public
 
 
+@pytest.mark.long
 def test_files_from_a_restored_key_directory_do_not_strand_a_moved_device(enrollment: EnrollmentHarness) -> None:
     first, second = (enrollment.enroll(name, url=URL).certificate.id for name in ("d1", "d2"))
     enrollment.move(first, "south")
@@ -276,6 +283,7 @@ def test_planted_key_file_makes_the_hubs_installation_load_no_library(enrollment
         create_state(enrollment.settings, now=NOW)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("part", ["bundle", "revocations"])
 def test_hub_cannot_give_a_new_device_older_trust_than_its_invitation(enrollment: EnrollmentHarness, part: str) -> None:
     older: dict[str, Any] = {"bundle": owners_of(enrollment.keyring).bundle(), "revocations": b""}

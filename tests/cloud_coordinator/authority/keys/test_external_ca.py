@@ -34,6 +34,7 @@ def add_ca(path: Path, crl: bytes) -> int:
     return run(f"keys add-ca acme --chain {path}/acme.pem --crl {path}/acme.crl --keys {path}/keys".split())
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "engine", [EmbeddedBroker, pytest.param(MosquittoProcess, marks=pytest.mark.needs("mosquitto"))]
 )

@@ -15,6 +15,7 @@ from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.keys import SigningKey
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("role", ["root", "targets", "snapshot", "timestamp"])
 def test_keys_of_every_role_can_be_replaced(keyring: Keyring, tmp_path: Path, role: str) -> None:
     coordinator, device = online(keyring, tmp_path), keeper(keyring, tmp_path)

@@ -61,6 +61,7 @@ def test_unlisted_coordinator_warning_names_the_missing_signatures(keyring: Keyr
     assert found["coordinator"].startswith("not listed in targets")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("role", MemberRole)
 def test_limited_certificate_of_any_role_warns_60_days_ahead_until_extended(keyring: Keyring, role: MemberRole) -> None:
     site = "east" if role in (MemberRole.DEVICE, MemberRole.GATEWAY) else "_"

@@ -14,6 +14,7 @@ from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.update import Usage
 
 
+@pytest.mark.long
 async def test_costs_are_kept_by_round_site_and_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(tmp_path, costs=CostConfig(keep_rounds=2))
     world.fleet.owners = {"a": "ann", "b": "bo", "c": "ann", "d": "ann"}

@@ -24,6 +24,7 @@ async def test_unknown_command_error_names_it_and_suggests_upgrade(world: World)
     )
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -44,6 +45,7 @@ async def test_invalid_argument_error_names_the_argument(world: World, arguments
     assert facts(world) == before
 
 
+@pytest.mark.long
 async def test_audit_log_records_accepted_and_rejected_mutating_commands(world: World) -> None:
     authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
     await world.ask(Command.ROUND_STATUS)

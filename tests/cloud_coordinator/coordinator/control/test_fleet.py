@@ -11,6 +11,7 @@ from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
 
+@pytest.mark.long
 async def test_fleet_list_and_show_report_gateways_and_devices(world: World, north: ScriptedGateway) -> None:
     listed = (await world.ask(Command.FLEET_LIST)).result
     assert (listed["devices"], listed["gateways"][0]["id"]) == (3, "north")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from fleetfed_testing.coordinator_harness import World, facts
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
@@ -13,6 +14,7 @@ from fleetfed.shared.wire.topics import MemberKind, Verb
 from tests.cloud_coordinator.coordinator.retained import state
 
 
+@pytest.mark.long
 async def test_replayed_command_is_executed_only_once(world: World, north: ScriptedGateway) -> None:
     signer = world.fleet.signer("op", Role.OPERATOR, "_")
     body = Request(command=Command.ROUND_START, arguments={"rounds": 2})
@@ -30,6 +32,7 @@ async def test_replayed_command_is_executed_only_once(world: World, north: Scrip
     assert north.name == "north"
 
 
+@pytest.mark.long
 async def test_replay_of_a_rejected_command_is_rejected_again(world: World, north: ScriptedGateway) -> None:
     del north
     signer = world.fleet.signer("op", Role.OPERATOR, "_")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from fleetfed_testing.asyncapi import documented
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
@@ -21,6 +22,7 @@ def published(world: World, what: str) -> list[Any]:
     return [documented(what, each) for each in world.sent.on(f"ff1/demo/_/json/default/{what}")]
 
 
+@pytest.mark.long
 async def test_rounds_and_releases_are_reported_once(world: World, north: ScriptedGateway) -> None:
     feed = feed_of(world)
     await world.ask("release.hold", held=1)

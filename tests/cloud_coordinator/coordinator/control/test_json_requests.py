@@ -66,6 +66,7 @@ async def test_changes_need_a_permission_and_a_valid_certificate_and_are_audited
     assert (entries[2].what, entries[2].about) == ("round.start", {"via": "json", "request": "3"})
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "holder", [(Role.VIEWER, "_", "bot"), (Role.OPERATOR, "north", "bot"), (Role.OPERATOR, "_", "op")]
 )
@@ -74,6 +75,7 @@ async def test_only_an_operator_of_the_fleet_gets_the_permission(world: World, h
     assert (await send(world, START))["error"] == "not_allowed"
 
 
+@pytest.mark.long
 async def test_a_redelivered_or_retained_request_starts_nothing_after_a_restart(world: World) -> None:
     await allow(world)
     first = await send(world, START)
@@ -110,6 +112,7 @@ async def test_a_malformed_request_is_counted_and_told_what_is_expected(world: W
     assert world.state() is State.IDLE
 
 
+@pytest.mark.long
 async def test_a_response_topic_outside_the_senders_replies_is_rejected(world: World) -> None:
     world.config = replace(world.config, broker=replace(world.config.broker, topic_prefix="lab"))
     await world.restart()
@@ -122,6 +125,7 @@ async def test_a_response_topic_outside_the_senders_replies_is_rejected(world: W
     assert (await send(world, START, response_topic=f"lab/{OWN}/dn/reply-7", on="reply-7"))["ok"]
 
 
+@pytest.mark.long
 async def test_a_flood_of_requests_is_rate_limited(world: World) -> None:
     requests = receiver(world)
     for _ in range(2 * MAX_BURST_MESSAGES):
@@ -135,6 +139,7 @@ async def test_a_request_starts_a_given_number_of_rounds(world: World) -> None:
     assert read_log(world.config.state / LOG_FILE_NAME).entries[-1].about["rounds"] == 3
 
 
+@pytest.mark.long
 async def test_json_start_cannot_replace_a_private_run_by_one_without_noise(world: World) -> None:
     await allow(world)
     assert not (await world.ask("round.start", privacy={"participations": 10})).error

@@ -20,6 +20,7 @@ from fleetfed.shared.wire.topics import Broadcast, Verb
 from tests.cloud_coordinator.coordinator.retained import state
 
 
+@pytest.mark.long
 async def test_revocation_list_is_published_and_survives_restart(world: World) -> None:
     authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
 
@@ -38,6 +39,7 @@ async def test_revocation_list_is_published_and_survives_restart(world: World) -
     assert world.coordinator.context.verifier.revocations.version == 5
 
 
+@pytest.mark.long
 async def test_full_fleet_rounds_continue_after_revocation_and_restart(world: World, north: ScriptedGateway) -> None:
     await world.hear("north", Verb.DEVICE_COUNT, north.device_count(now=world.clock.now, ready=2))
     await world.ask(Command.ROUND_START)
@@ -85,6 +87,7 @@ async def test_hubs_revocation_list_is_rejected_as_a_command_from_a_gateway_and_
         await world.restart()
 
 
+@pytest.mark.long
 async def test_coordinator_signs_its_manifest_again_with_an_extended_certificate(world: World) -> None:
     own = replace(world.identity.certificate, not_after=world.identity.certificate.not_after + 1)
     world.identity = replace(world.identity, certificate=own, encoded_certificate=issue(own, world.fleet.authority))

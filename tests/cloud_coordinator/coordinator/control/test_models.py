@@ -30,6 +30,7 @@ from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.retained import download, fetch, state
 
 
+@pytest.mark.long
 async def test_a_rollback_is_a_new_version_with_the_old_file(world: World, north: ScriptedGateway) -> None:
     first = download(world)
     await world.ask(Command.ROUND_START, rounds=2)
@@ -65,6 +66,7 @@ async def test_a_model_is_published_from_a_file(world: World, tmp_path: Path) ->
     assert world.manifest().version == 2
 
 
+@pytest.mark.long
 async def test_model_similar_to_previous_version_is_published_as_a_patch(world: World, tmp_path: Path) -> None:
     file = write_model(tmp_path / "wide", name="wide", width=400)
     assert (await world.publish(file)).result["patch_bytes"] == 0
@@ -102,6 +104,7 @@ async def test_republished_inference_only_export_is_sent_as_a_patch(world: World
     assert world.manifest().full_version == 2
 
 
+@pytest.mark.long
 async def test_sidecar_patch_is_used_only_if_it_reproduces_the_model(world: World, tmp_path: Path) -> None:
     file = write_model(tmp_path / "wide", name="wide", width=400)
     await world.publish(file)
@@ -135,6 +138,7 @@ async def test_versions_are_listed_and_shown(world: World, north: ScriptedGatewa
     assert (await world.ask(Command.MODEL_SHOW, version=7)).error == "no_such_version"
 
 
+@pytest.mark.long
 async def test_rollback_across_architectures_restores_the_model_card(world: World, tmp_path: Path) -> None:
     for seed, name in enumerate(("second", "third", "fourth")):
         await world.publish(write_model(tmp_path / "other", seed, name=name))
@@ -164,6 +168,7 @@ async def test_publish_on_full_disk_fails_and_can_be_retried(tmp_path: Path) -> 
     await world.close()
 
 
+@pytest.mark.long
 async def test_externally_trained_model_requires_owner_approval(world: World, tmp_path: Path) -> None:
     other = write_model(tmp_path / "other", seed=2)
     named = hashlib.sha256(other.read_bytes()).digest()
@@ -189,6 +194,7 @@ async def test_externally_trained_model_requires_owner_approval(world: World, tm
     assert [each.file is None for each in map(world.store.version, (1, 2)) if each] == [True, False]
 
 
+@pytest.mark.long
 async def test_switching_architecture_cannot_bypass_the_step_limit(world: World, tmp_path: Path) -> None:
     allowed, planted = (write_model(tmp_path / str(seed), name="other", seed=seed) for seed in (2, 3))
     world.coordinator.context.verifier.policy = with_model(Policy(), allowed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
@@ -9,6 +10,7 @@ from fleetfed.shared.wire.messages import Command, Status
 from fleetfed.shared.wire.topics import Broadcast
 
 
+@pytest.mark.long
 async def test_quarantine_that_drops_site_below_minimum_cohort_is_reported(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", [f"n{number}" for number in range(5)])
     south = ScriptedGateway(world.fleet, "south", [f"s{number}" for number in range(5)])

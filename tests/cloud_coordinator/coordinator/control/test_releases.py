@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.wire.messages import Command, MemberState
@@ -12,6 +13,7 @@ from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by, rounds
 
 
+@pytest.mark.long
 async def test_operator_can_promote_roll_back_and_hold_releases(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
@@ -43,6 +45,7 @@ async def test_operator_can_promote_roll_back_and_hold_releases(tmp_path: Path) 
     await world.close()
 
 
+@pytest.mark.long
 async def test_an_unknown_site_is_rejected_only_if_all_gateways_have_listed_their_devices(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     await rounds(world, north, 1)
@@ -64,6 +67,7 @@ async def test_an_unknown_site_is_rejected_only_if_all_gateways_have_listed_thei
     await world.close()
 
 
+@pytest.mark.long
 async def test_a_selection_without_a_version_does_not_promote_the_canary(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     await rounds(world, north, 1)

@@ -13,6 +13,7 @@ from fleetfed.shared.wire.limits import MAX_ID_CHARACTERS
 from fleetfed.shared.wire.messages import MemberState
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("id_characters", [6, MAX_ID_CHARACTERS])
 async def test_pages_of_a_large_fleet_have_every_id_once(world: World, id_characters: int) -> None:
     sites = {site: tuple(f"{site}{n:0{id_characters - 1}}" for n in range(2500)) for site in "ab"}

@@ -91,6 +91,7 @@ async def test_commands_are_authorized_by_role_and_denials_are_audited(
     assert (world.config.state / "uploads").exists() == (role == "operator")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("command", ["fleet.quarantine", "fleet.unquarantine"])
 @pytest.mark.parametrize(("device", "words"), [("a", "a is at site north"), ("z", "no gateway lists z")])
 async def test_site_operator_cannot_manage_devices_of_other_sites(
@@ -123,6 +124,7 @@ async def test_replay_of_denied_command_fails_after_device_is_listed(world: Worl
     assert (await world.ask("fleet.quarantine", id="a")).result["quarantined"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["coordinator.db", "../state/audit.jsonl"])
 async def test_audit_list_serves_only_audit_files(world: World, name: str) -> None:
     assert (await world.ask("audit.list")).result == {"files": ["audit.head", "audit.jsonl"]}

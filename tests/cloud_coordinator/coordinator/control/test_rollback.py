@@ -39,6 +39,7 @@ def state_of(world):
     return world.coordinator.registry.released_version, latest.source or latest.version
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("command", "arguments"), [(Command.RELEASE_ROLLBACK, {}), (Command.RELEASE_PROMOTE, {"version": 1})]
 )
@@ -50,6 +51,7 @@ async def test_training_returns_with_the_release_if_a_member_is_too_old(tmp_path
     assert state_of(world) == (1, 1)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("has_new_field", "oldest", "trained"), [(True, (0, 4), 1), (True, (), 1), (True, (9, 0), 3), (False, (0, 4), 3)]
 )
@@ -79,6 +81,7 @@ async def test_the_only_canary_is_withdrawn_without_a_release_to_return_to(tmp_p
     assert [row["state"] for row in reply.result["releases"]] == ["withdrawn"]
 
 
+@pytest.mark.long
 async def test_a_rollback_does_not_hit_a_release_that_a_closing_round_makes(tmp_path):
     world, north = await with_another_model(tmp_path, every=1)
     await report_too_old(world)
@@ -96,6 +99,7 @@ async def test_a_rollback_does_not_hit_a_release_that_a_closing_round_makes(tmp_
     assert (reply.error, state_of(world)) == ("releases_changed", (4, 4))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("percent", [50, 100])
 async def test_an_older_versions_promotion_reaches_members_that_are_too_old_for_the_release(tmp_path, percent):
     world, _ = await with_another_model(tmp_path)

@@ -19,6 +19,7 @@ from tests.cloud_coordinator.coordinator.retained import state
 from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("settings", "validated", "warning"),
     [
@@ -45,6 +46,7 @@ async def test_round_start_warns_if_no_score_can_end_the_run(
     await world.close()
 
 
+@pytest.mark.long
 async def test_coordinator_is_idle_until_round_start(world: World, north: ScriptedGateway) -> None:
     assert state(world) is State.IDLE
     answer = await world.ask(Command.ROUND_START, rounds=1)
@@ -71,6 +73,7 @@ async def test_start_arguments_override_config_and_survive_restart(world: World,
     assert north.name == "north"
 
 
+@pytest.mark.long
 async def test_pause_lets_the_open_round_end(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     assert not world.coordinator.status.current().pausing
@@ -109,6 +112,7 @@ async def test_commands_in_the_wrong_state_return_specific_errors(world: World, 
     assert north.name == "north"
 
 
+@pytest.mark.long
 async def test_round_list_pages_finished_rounds_latest_first(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=4)
     for _ in range(3):
@@ -124,6 +128,7 @@ async def test_round_list_pages_finished_rounds_latest_first(world: World, north
     assert (await world.ask(Command.ROUND_LIST, limit=1)).result["rounds"][0]["version"] == 4
 
 
+@pytest.mark.long
 async def test_start_that_violates_the_policy_is_rejected(world: World, north: ScriptedGateway) -> None:
     world.coordinator.context.verifier.policy = replace(
         UNRESTRICTED_POLICY, version=7, modes=(Mode.SECURE,), minimum_cohort=20
@@ -147,6 +152,7 @@ async def test_start_that_violates_the_policy_is_rejected(world: World, north: S
     assert north.name == "north"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_paused", [False, True])
 async def test_plain_run_continues_with_masks_once_the_policy_requires_them(
     world: World, north: ScriptedGateway, is_paused: bool
@@ -172,6 +178,7 @@ async def test_plain_run_continues_with_masks_once_the_policy_requires_them(
     )
 
 
+@pytest.mark.long
 async def test_policy_of_plain_rounds_never_removes_the_masks_of_a_run(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 3})
     world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, modes=(Mode.PLAIN,))
@@ -179,6 +186,7 @@ async def test_policy_of_plain_rounds_never_removes_the_masks_of_a_run(world: Wo
     assert state(world) is State.PAUSED
 
 
+@pytest.mark.long
 async def test_stricter_policy_pauses_running_rounds_with_a_reason(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, version=8, weight_cap=1)

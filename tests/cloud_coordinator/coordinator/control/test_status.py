@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.wire.messages import Command
 
 
+@pytest.mark.long
 async def test_status_reports_round_history_across_restart(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=1)
     await world.run_round(north)

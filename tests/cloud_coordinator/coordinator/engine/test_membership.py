@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.topics import Verb
@@ -16,6 +18,7 @@ async def test_retained_presence_with_expired_certificate_is_ignored(round_: Ope
         assert ("north" in world.coordinator.fleet.summary().gateways) is there
 
 
+@pytest.mark.long
 async def test_a_revoked_gateway_is_neither_waited_for_nor_counted(round_: Open) -> None:
     world = round_.world
     assert world.coordinator.machine.round is not None

@@ -75,6 +75,7 @@ async def test_a_reveal_of_another_commit_is_rejected(round_: Open) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.NOT_PROPOSED)
 
 
+@pytest.mark.long
 async def test_reveal_with_the_wrong_member_count_is_rejected(round_: Open) -> None:
     await round_.propose(round_.north)
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, count=2), RejectReason.OUT_OF_RANGE)
@@ -161,6 +162,7 @@ async def test_proposal_decompression_bomb_is_rejected(round_: Open) -> None:
     await round_.rejected(round_.north, Verb.PROPOSE, bomb, RejectReason.TOO_LARGE)
 
 
+@pytest.mark.long
 async def test_flooding_gateway_is_rejected_and_the_round_continues(round_: Open) -> None:
     world, south = round_.world, codec.encode(Presence(state=MemberState.READY, session=7))
     for _ in range(3 * MAX_BURST_MESSAGES):
@@ -193,6 +195,7 @@ async def test_a_gateway_is_not_asked_for_a_body_that_is_being_verified(round_: 
     assert first == again
 
 
+@pytest.mark.long
 async def test_a_gateway_that_stops_after_its_proposal_is_still_awaited(round_: Open) -> None:
     world = round_.world
     async with world.busy_workers():
@@ -225,6 +228,7 @@ async def test_stop_discards_queued_proposals(round_: Open) -> None:
     assert facts(world) == before
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("latest", [1, 3000])
 async def test_long_device_lists_are_deferred_and_the_latest_is_applied(round_: Open, latest: int) -> None:
     world = round_.world
@@ -237,6 +241,7 @@ async def test_long_device_lists_are_deferred_and_the_latest_is_applied(round_: 
     assert world.coordinator.context.rejected.snapshot() == {"wrong_sender": 1}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("earlier", [3, 1900])
 async def test_redelivered_device_list_does_not_displace_a_deferred_later_one(round_: Open, earlier: int) -> None:
     world = round_.world
@@ -251,6 +256,7 @@ async def test_redelivered_device_list_does_not_displace_a_deferred_later_one(ro
     assert world.coordinator.context.rejected.snapshot() == {"replayed": 1}
 
 
+@pytest.mark.long
 async def test_long_device_lists_in_reverse_order_are_deferred_and_only_one_is_read(round_: Open) -> None:
     world = round_.world
     before = world.coordinator.fleet.lists.get("north")
@@ -266,6 +272,7 @@ async def test_long_device_lists_in_reverse_order_are_deferred_and_only_one_is_r
     assert world.coordinator.context.rejected.snapshot() == {"replayed": 4}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("devices", [1, 1900])
 @pytest.mark.parametrize("signer", ["north", "south"])
 async def test_forged_device_list_does_not_displace_a_deferred_one(round_: Open, signer: str, devices: int) -> None:

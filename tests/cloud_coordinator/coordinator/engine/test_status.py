@@ -32,6 +32,7 @@ async def test_a_burst_of_changes_is_published_once(world: World) -> None:
     assert len(published(world)) == before + 1
 
 
+@pytest.mark.long
 async def test_published_status_reports_the_progress_of_a_run(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=2)
     await world.run_round(north)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ members = st.lists(
 )
 
 
+@pytest.mark.long
 @given(st.lists(members, max_size=3), st.integers(2, 6), st.integers(1, 3))
 def test_every_commit_satisfies_the_secure_aggregation_rules(
     proposals: list[list[tuple[int, str, str, int]]], minimum: int, owners: int

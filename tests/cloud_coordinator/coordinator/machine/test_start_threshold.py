@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ def test_steady_device_departures_do_not_block_rounds() -> None:
     assert opened >= 15
 
 
+@pytest.mark.long
 @given(
     st.lists(st.tuples(st.integers(0, 10**6), st.integers(0, 50), st.integers(0, 50)), min_size=1),
     st.integers(1, 50),

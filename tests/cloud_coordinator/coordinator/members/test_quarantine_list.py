@@ -42,6 +42,7 @@ def aside(world: World) -> list[dict[str, Any]]:
     ]
 
 
+@pytest.mark.long
 async def test_repeated_outlier_is_quarantined_and_excluded_from_plans(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=4)
     await one_round(world, north, {"b": 9.0})
@@ -56,6 +57,7 @@ async def test_repeated_outlier_is_quarantined_and_excluded_from_plans(world: Wo
     assert [row["device"] for row in answer.result["quarantined"]] == ["b"]
 
 
+@pytest.mark.long
 async def test_an_update_of_a_quarantined_device_is_not_committed(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.FLEET_QUARANTINE, id="b", reason="smoke")
     await world.ask(Command.ROUND_START, rounds=1)
@@ -69,6 +71,7 @@ async def test_an_update_of_a_quarantined_device_is_not_committed(world: World, 
     assert list(commit.excluded.values()) == ["quarantined"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("silent", ["", "x"])
 async def test_outlier_report_for_another_gateways_device_is_ignored(
     world: World, north: ScriptedGateway, silent: str

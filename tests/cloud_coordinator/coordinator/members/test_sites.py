@@ -32,6 +32,7 @@ def claim(*path: str) -> SiteReport:
     return SiteReport(path=path, state=READY, counts=SiteCounts(devices=9, ready=9))
 
 
+@pytest.mark.long
 async def test_each_site_follows_its_parent_and_counts_only_its_own_devices(tree: SiteTree) -> None:
     rows = await tree.rows()
     assert [(site, row["parent"], row["depth"]) for site, row in rows.items()] == [
@@ -50,6 +51,7 @@ async def test_pages_of_sites_keep_the_order_of_the_tree(tree: SiteTree) -> None
     assert [row["site"] for row in first["gateways"] + second["gateways"]] == list(PARENTS)
 
 
+@pytest.mark.long
 async def test_site_that_never_connected_is_invited_even_behind_a_dead_parent(world: World) -> None:
     tree = SiteTree(world)
     await tree.publish()
@@ -76,6 +78,7 @@ async def test_status_counts_the_ready_gateways_of_all_tiers(tree: SiteTree) -> 
     assert (await tree.world.ask("round.status")).result["gateways_ready"] == 3
 
 
+@pytest.mark.long
 async def test_dead_site_keeps_its_row_after_everything_above_it_restarts(tree: SiteTree) -> None:
     world = tree.world
     await tree.announce("ward", LOST)
@@ -90,6 +93,7 @@ async def test_dead_site_keeps_its_row_after_everything_above_it_restarts(tree: 
     assert "sites_not_ready" not in (await world.ask("fleet.devices", site="east")).result
 
 
+@pytest.mark.long
 async def test_last_contact_of_a_quiet_site_survives_a_crash(tree: SiteTree) -> None:
     world = tree.world
     await world.pass_time(60 * MINUTE_MS)
@@ -108,6 +112,7 @@ async def test_site_that_does_not_return_to_a_restarted_broker_is_down(tree: Sit
     assert await tree.states() == {}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("site", ["west", "ward"])
 async def test_replacement_inherits_the_row_and_is_not_ready_without_the_devices(tree: SiteTree, site: str) -> None:
     await revoke(tree, site)
@@ -125,6 +130,7 @@ async def test_replacement_inherits_the_row_and_is_not_ready_without_the_devices
     assert await tree.states() == {}
 
 
+@pytest.mark.long
 async def test_site_whose_devices_were_all_removed_is_ready(tree: SiteTree) -> None:
     for device in ("ward-0", "ward-1"):
         tree.members["ward"].remove(MemberKind.DEVICE, device)
@@ -133,6 +139,7 @@ async def test_site_whose_devices_were_all_removed_is_ready(tree: SiteTree) -> N
     assert (row["state"], row["devices"]) == ("ready", 0)
 
 
+@pytest.mark.long
 async def test_revoked_gateway_loses_its_row_and_its_child_is_down(tree: SiteTree) -> None:
     await revoke(tree, "south")
     assert "south" not in await tree.rows()
@@ -145,6 +152,7 @@ async def test_revoked_gateway_loses_its_row_and_its_child_is_down(tree: SiteTre
     assert (rows["ward"]["state"], rows["ward"]["notes"]) == ("down", ["its parent south has no gateway"])
 
 
+@pytest.mark.long
 async def test_removed_site_that_is_invited_again_has_never_connected(tree: SiteTree) -> None:
     await revoke(tree, "ward")
     del tree.gateways["ward"]
@@ -155,6 +163,7 @@ async def test_removed_site_that_is_invited_again_has_never_connected(tree: Site
     assert await tree.states() == {"ward": "invited"}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("liar", "path"),
     [("west", ("g-ward",)), ("west", ("g-south", "g-ward")), ("east", ("g-ward",)), ("north", ("g-ward",))],
@@ -172,6 +181,7 @@ async def test_gateway_cannot_report_on_a_site_that_is_placed_elsewhere(
     assert rows[top_tier]["notes"] == ["reports on unknown sites (2): run `fleetfed keys publish`"]
 
 
+@pytest.mark.long
 async def test_gateway_cannot_list_devices_of_a_site_that_is_placed_elsewhere(tree: SiteTree) -> None:
     await tree.list_devices("west", *(DeviceSummary(id=site, site=site, state=READY) for site in ("west", "ward")))
     assert [row["site"] for row in (await tree.world.ask("fleet.devices")).result["devices"]] == ["west"]
@@ -189,6 +199,7 @@ async def test_list_is_accepted_only_from_the_authority_and_never_goes_back(tree
     assert "ward" not in await tree.rows()
 
 
+@pytest.mark.long
 async def test_version_of_a_list_that_is_no_longer_trusted_does_not_block_later_lists(tree: SiteTree) -> None:
     world = tree.world
     await tree.publish()
@@ -204,6 +215,7 @@ async def test_version_of_a_list_that_is_no_longer_trusted_does_not_block_later_
     assert "ward" not in await tree.rows()
 
 
+@pytest.mark.long
 async def test_list_in_the_identity_is_used_before_any_command(world: World) -> None:
     tree = SiteTree(world)
     world.identity = replace(world.identity, sites=tree.signed_list())
@@ -211,6 +223,7 @@ async def test_list_in_the_identity_is_used_before_any_command(world: World) -> 
     assert await tree.states() == dict.fromkeys(PARENTS, "invited")
 
 
+@pytest.mark.long
 async def test_without_a_list_only_direct_gateways_get_a_durable_row(world: World) -> None:
     tree = SiteTree(world)
     await tree.start("north", "south")
@@ -218,6 +231,7 @@ async def test_without_a_list_only_direct_gateways_get_a_durable_row(world: Worl
     assert await tree.states() == {"north": "down"}
 
 
+@pytest.mark.long
 async def test_nested_site_is_shown_by_name_or_gateway_with_its_own_devices(tree: SiteTree) -> None:
     await tree.list_devices("north", *(DeviceSummary(id=f"{s}-0", site=s, state=READY) for s in ("north", "ward")))
     for name in ("ward", "g-ward"):
@@ -228,6 +242,7 @@ async def test_nested_site_is_shown_by_name_or_gateway_with_its_own_devices(tree
     assert (device["gateway"], device["notes"]) == ("g-ward", ["its gateway is offline"])
 
 
+@pytest.mark.long
 async def test_nested_gateway_that_is_too_old_is_named_with_the_field(tree: SiteTree) -> None:
     await tree.announce("ward", MemberState.NOT_READY, too_old="policy.limit")
     row = (await tree.rows())["ward"]
@@ -238,6 +253,7 @@ async def test_nested_gateway_that_is_too_old_is_named_with_the_field(tree: Site
     )
 
 
+@pytest.mark.long
 async def test_no_warning_blames_the_deadline_for_a_site_that_is_down(tree: SiteTree) -> None:
     async def deadline_warnings() -> list[str]:
         return [text for text in (await tree.world.ask("round.status")).result["warnings"] if "--deadline" in text]
@@ -250,6 +266,7 @@ async def test_no_warning_blames_the_deadline_for_a_site_that_is_down(tree: Site
     assert not await deadline_warnings()
 
 
+@pytest.mark.long
 async def test_aborted_round_names_the_site_that_went_down_instead_of_the_deadline(tree: SiteTree) -> None:
     world = tree.world
     await tree.list_devices("north", DeviceSummary(id="ward-0", site="ward", state=READY))
@@ -274,6 +291,7 @@ async def test_status_shows_awaited_members_of_nested_sites_with_their_own_sites
     assert text.startswith("g-east (east), g-ward (ward), g-west, north-1 (north), south-1 (south), at most")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("site", ["west", "east"])
 async def test_gateway_is_listed_with_its_cause_while_it_is_not_ready(tree: SiteTree, site: str) -> None:
     await tree.announce(site, READY, problem="no_trust")

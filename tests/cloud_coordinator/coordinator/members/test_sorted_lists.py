@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLi
 SMALL = st.integers(-20, 20)
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.lists(SMALL, max_size=5), SMALL), max_size=4), SMALL)
 def test_ranks_and_counts_equal_those_of_one_merged_list(parts: list[tuple[list[int], int]], limit: int) -> None:
     lists = SortedLists()

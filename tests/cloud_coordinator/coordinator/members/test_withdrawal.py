@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
@@ -20,6 +21,7 @@ async def train(world: World) -> None:
         await world.run_round(gateway, seed=number)
 
 
+@pytest.mark.long
 async def test_withdrawal_deletes_the_record_and_quarantines_the_device(world: World, north: ScriptedGateway) -> None:
     await train(world)
     result = (await world.ask(Command.FLEET_WITHDRAW, id="c")).result
@@ -37,6 +39,7 @@ async def test_withdrawal_deletes_the_record_and_quarantines_the_device(world: W
     assert world.coordinator.context.store.device("a") is not None
 
 
+@pytest.mark.long
 async def test_deleted_files_and_lost_rounds_are_reported(world: World, north: ScriptedGateway) -> None:
     await train(world)
     store = world.coordinator.context.store

@@ -25,6 +25,7 @@ def reasons(commit: Commit) -> list[str]:
     return sorted(commit.excluded.values())
 
 
+@pytest.mark.long
 async def test_forged_header_is_excluded_from_the_commit(round_: Open) -> None:
     good, *_ = round_.updates(round_.north)
     forged = bytearray(good.message.header.encode())
@@ -53,6 +54,7 @@ async def test_update_signed_by_a_gateway_is_excluded_from_the_commit(round_: Op
     assert reasons(await round_.propose(round_.north, [forged.header.encode()])) == ["wrong_role"]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -72,6 +74,7 @@ async def test_update_that_does_not_match_the_plan_is_excluded(
     assert reasons(await round_.propose(round_.north, [header])) == [reason]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("header", [b"x", b"FFM1" + bytes(300), random.Random(1).randbytes(500)])
 async def test_malformed_header_is_excluded_from_the_commit(round_: Open, header: bytes) -> None:
     commit = await round_.propose(round_.north, [header])
@@ -94,6 +97,7 @@ async def test_second_update_of_a_device_is_excluded_as_duplicate(round_: Open) 
     assert reasons(commit) == ["duplicate"]
 
 
+@pytest.mark.long
 async def test_updates_beyond_the_cohort_cap_are_excluded(round_: Open) -> None:
     headers = [round_.update(f"m{i}").message.header.encode() for i in range(8)]
     commit = await round_.propose(round_.north, headers)
@@ -101,12 +105,14 @@ async def test_updates_beyond_the_cohort_cap_are_excluded(round_: Open) -> None:
     assert reasons(commit) == ["cohort_full"] * 2
 
 
+@pytest.mark.long
 async def test_cohort_cap_applies_to_each_gateway_separately(round_: Open) -> None:
     for gateway in (round_.north, round_.south):
         headers = [round_.update(f"{gateway.name}-{i}", gateway.name).message.header.encode() for i in range(6)]
         assert len((await round_.propose(gateway, headers)).members) == 6 * 16
 
 
+@pytest.mark.long
 async def test_device_revoked_between_ingest_and_commit_is_excluded(round_: Open) -> None:
     headers = [update.message.header.encode() for update in round_.updates(round_.north)]
     await _revoke(round_, "b")
@@ -124,6 +130,7 @@ async def test_device_revoked_during_proposal_verification_is_excluded(round_: O
     assert reasons(commit) == ["revoked"]
 
 
+@pytest.mark.long
 async def test_a_proposal_must_be_repeated_if_the_authorities_change_while_it_is_verified(round_: Open) -> None:
     world = round_.world
     async with world.busy_workers():
@@ -142,6 +149,7 @@ async def test_second_device_with_the_same_message_id_is_excluded(round_: Open) 
     assert reasons(commit) == ["duplicate"]
 
 
+@pytest.mark.long
 async def test_secure_round_excludes_devices_beyond_their_sites_limit(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=round_config(weight_cap=50, fraction=0.05))
     sites = [ScriptedGateway(world.fleet, f"s{site}", [f"d-{site}-{each}" for each in range(10)]) for site in range(8)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from fleetfed_testing.coordinator_harness import facts
 
 from fleetfed.shared.aggregate.accumulator import Accumulator, encode_words
@@ -20,6 +21,7 @@ async def test_a_reveal_whose_sum_has_another_count_is_rejected(round_: Open) ->
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.OUT_OF_RANGE)
 
 
+@pytest.mark.long
 async def test_a_reveal_out_of_range_is_rejected(round_: Open) -> None:
     from fleetfed.shared.aggregate.body import encode_body
 

@@ -39,6 +39,7 @@ async def test_each_seed_is_opened_once(worlds: Any, monkeypatch: pytest.MonkeyP
     assert world.store.latest_version().contributors == counted.call_count == len(DEVICES)
 
 
+@pytest.mark.long
 async def test_a_sum_is_unmasked_without_the_masks_of_valid_updates_that_the_commit_excludes(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1, cohort_cap=len(DEVICES) - 1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
@@ -58,6 +59,7 @@ async def proposed(world: World, gateway: ScriptedGateway) -> Any:
     return gateway.reveal(plan, ring, commit, commit_hash)
 
 
+@pytest.mark.long
 async def test_reveal_is_rejected_as_late_if_round_ends_during_unmasking(worlds: Any) -> None:
     world = worlds()
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
@@ -70,6 +72,7 @@ async def test_reveal_is_rejected_as_late_if_round_ends_during_unmasking(worlds:
     assert world.store.latest_version().version == 1
 
 
+@pytest.mark.long
 async def test_reveal_repeated_during_unmasking_is_unmasked_once(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
@@ -82,6 +85,7 @@ async def test_reveal_repeated_during_unmasking_is_unmasked_once(worlds: Any) ->
     assert world.store.latest_version().contributors == len(DEVICES)
 
 
+@pytest.mark.long
 async def test_a_sum_with_blinded_held_out_scores_counts_without_them(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1))
     blinded, other = ScriptedGateway(world.fleet, "a", DEVICES[:3]), ScriptedGateway(world.fleet, "b", DEVICES[3:])

@@ -12,6 +12,7 @@ from fleetfed.shared.secure.box import Recipient, seal
 from fleetfed.shared.wire.envelope import Digest
 
 
+@pytest.mark.long
 async def test_seed_sealed_for_the_wrong_recipient_is_excluded(opened: Any) -> None:
     round_ = await opened()
 
@@ -36,6 +37,7 @@ async def test_second_update_with_the_same_seed_is_excluded(opened: Any) -> None
     assert (members(commit), reasons(commit)) == (9, {"reused_seed": 1})
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("restart", [False, True])
 async def test_seed_reuse_is_detected_across_gateways_and_restarts(opened: Any, restart: bool) -> None:
     round_ = await opened()

@@ -39,6 +39,7 @@ async def garbage(world: World, gateway: ScriptedGateway, *devices: str) -> None
     await world.deliver(gateway.name, Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
 
 
+@pytest.mark.long
 async def test_garbage_in_a_sum_costs_its_gateway_and_not_the_round(worlds: Any) -> None:
     world = worlds()
     bad = ScriptedGateway(world.fleet, "bad", DEVICES[:4])
@@ -56,6 +57,7 @@ async def test_garbage_in_a_sum_costs_its_gateway_and_not_the_round(worlds: Any)
     assert world.coordinator.context.rejected.snapshot()[RejectReason.OUT_OF_RANGE] == 1
 
 
+@pytest.mark.long
 async def test_garbage_in_the_only_sum_aborts_the_round(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1))
     bad = ScriptedGateway(world.fleet, "bad", DEVICES)
@@ -69,6 +71,7 @@ async def test_garbage_in_the_only_sum_aborts_the_round(worlds: Any) -> None:
 # --- While a thread works ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_threaded_unmasking_matches_single_threaded_result(worlds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     found = []
     for threads in (False, True):
@@ -83,6 +86,7 @@ async def test_threaded_unmasking_matches_single_threaded_result(worlds: Any, mo
     assert found[0].sha256 == found[1].sha256
 
 
+@pytest.mark.long
 async def test_wrapped_sum_is_rejected_and_next_plan_has_more_capacity(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(start_when=3))
     await world.join(ScriptedGateway(world.fleet, "h", DEVICES[:3]))

@@ -62,6 +62,7 @@ async def test_a_garbage_device_is_named_and_its_site_counts_again(world: World,
     assert "was invalid" not in await warnings(world)
 
 
+@pytest.mark.long
 async def test_a_site_at_the_cohort_loses_no_device_and_the_operator_is_told(world: World) -> None:
     gateway = ScriptedGateway(world.fleet, "north", DEVICES[:3])
     await world.join(gateway)
@@ -77,6 +78,7 @@ async def test_left_out_devices_return_if_too_few_of_the_others_answer(world: Wo
     assert [await play(world, gateway, silent="d3") for _ in range(3)] == [0, 0, 3]
 
 
+@pytest.mark.long
 async def test_no_device_is_left_out_or_named_if_the_quorum_needs_all_of_them(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=secure_settings(start_when=4, quorum_minimum=4, stop_at_divergence=False))
     gateway = ScriptedGateway(world.fleet, "north", DEVICES[:4])
@@ -87,6 +89,7 @@ async def test_no_device_is_left_out_or_named_if_the_quorum_needs_all_of_them(tm
     await world.close()
 
 
+@pytest.mark.long
 async def test_only_a_repeated_overflow_starts_a_search(world: World) -> None:
     gateway, observer = ScriptedGateway(world.fleet, "north", DEVICES[:4]), world.coordinator.invalid_sums
     await world.join(gateway)

@@ -26,17 +26,20 @@ async def warnings_after(directory: Path, values: list[int], **settings: Any) ->
     return [each for each in warnings if "robust-aggregation" in each]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("values", [[1, 8], [1, -8, 1, 2]])
 async def test_a_site_whose_sum_stands_out_is_named_and_still_counted(tmp_path: Path, values: list[int]) -> None:
     (warning,) = await warnings_after(tmp_path, values)
     assert "site g1 (gateway g1) stands out with 8 times the median norm. It was counted" in warning
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("values", [[8], [2, -3, 5], [0, 0]])
 async def test_a_single_site_or_similar_sites_raise_no_warning(tmp_path: Path, values: list[int]) -> None:
     assert await warnings_after(tmp_path, values) == []
 
 
+@pytest.mark.long
 async def test_a_robust_rule_with_two_sums_warns_that_it_cannot_act(tmp_path: Path) -> None:
     (warning,) = await warnings_after(tmp_path, [1, 1], robust=Robust.MEDIAN)
     assert "needs the sums of 3 direct gateways" in warning

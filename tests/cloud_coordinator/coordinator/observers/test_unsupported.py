@@ -40,6 +40,7 @@ async def test_unsupported_gateway_is_named_and_its_proposal_is_rejected(world, 
     assert (row["state"], row["notes"][-1].partition(":")[0]) == ("not_ready", "too_old")
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("problems", "left_out"), [({}, {"x"}), ({"x": "too_old"}, set())])
 async def test_plan_leaves_out_an_unsupported_device_unless_its_gateway_does(world, north, problems, left_out):
     await join_south(world, software="fleetfed-device 0.4.0", problems=problems)
@@ -49,6 +50,7 @@ async def test_plan_leaves_out_an_unsupported_device_unless_its_gateway_does(wor
     assert (row["id"], row["notes"][0].partition(":")[0]) == ("x", "too_old")
 
 
+@pytest.mark.long
 async def test_unsupported_devices_never_displace_a_quarantined_one_from_the_plan(world, north):
     await join_south(world, [f"x-{n}" for n in range(limits.MAX_QUARANTINED_DEVICES)], software="fleetfed-device 0.4.0")
     await world.ask(Command.FLEET_QUARANTINE, id="b", reason="smoke")

@@ -17,6 +17,7 @@ from tests.cloud_coordinator.coordinator.privacy.rounds import world_of
 pytest.importorskip("dp_accounting")
 
 
+@pytest.mark.long
 async def test_round_over_budget_pauses_the_run_until_budget_is_raised(tmp_path: Path) -> None:
     privacy = CoordinatorNoise(noise_multiplier=5.0, epsilon=1.3, participations=100)
     world, gateway = await world_of(tmp_path, privacy)
@@ -44,6 +45,7 @@ async def test_round_over_budget_pauses_the_run_until_budget_is_raised(tmp_path:
     await world.close()
 
 
+@pytest.mark.long
 async def test_aborted_round_still_counts_against_the_privacy_budget(tmp_path: Path) -> None:
     world, gateway = await world_of(tmp_path, CoordinatorNoise(participations=10))
     await world.ask(Command.ROUND_ABORT)
@@ -57,6 +59,7 @@ async def test_aborted_round_still_counts_against_the_privacy_budget(tmp_path: P
     await world.close()
 
 
+@pytest.mark.long
 async def test_dp_accounting_is_imported_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes seconds, in which nobody would be answered."""
     threads: list[int] = []

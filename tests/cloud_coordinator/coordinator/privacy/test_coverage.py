@@ -36,6 +36,7 @@ async def train(world: World, rounds: int, **settings: Any) -> None:
         await world.run_round(gateway)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{}, {"rounds": 1, "repeat": 60}])
 @pytest.mark.parametrize("has_trained", [True, False])
 async def test_start_without_dp_after_a_private_run_is_rejected(
@@ -51,6 +52,7 @@ async def test_start_without_dp_after_a_private_run_is_rejected(
     assert world.coordinator.machine.run == before
 
 
+@pytest.mark.long
 async def test_run_without_dp_that_no_command_started_pauses_before_its_first_round(world: World) -> None:
     await train(world, 1, privacy=PRIVACY)
     world.coordinator.executor.handle(StartRequested(world.config.rounds))
@@ -60,6 +62,7 @@ async def test_run_without_dp_that_no_command_started_pauses_before_its_first_ro
     assert "--set privacy=none" in status["waiting_for"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("off", ["none", False, None])
 async def test_turning_dp_off_lasts_until_the_next_private_run(world: World, off: object) -> None:
     await train(world, 1, privacy=PRIVACY)
@@ -70,6 +73,7 @@ async def test_turning_dp_off_lasts_until_the_next_private_run(world: World, off
     assert (await world.ask(Command.ROUND_START)).error == "privacy_budget"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("runs", [(PRIVACY, False), (False, PRIVACY)])
 async def test_rounds_without_noise_remove_the_epsilon_even_after_pruning(world: World, runs: tuple[Any, Any]) -> None:
     for privacy in runs:
@@ -84,12 +88,14 @@ async def test_rounds_without_noise_remove_the_epsilon_even_after_pruning(world:
         assert 0 < statement["epsilon_spent"] < 8
 
 
+@pytest.mark.long
 async def test_version_from_before_dp_was_turned_off_keeps_its_epsilon(world: World) -> None:
     await train(world, 1, privacy=PRIVACY)
     await train(world, 1, privacy=False)
     assert (await world.ask(Command.MODEL_SHOW, version=2)).result["privacy"]["epsilon"] > 0
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("earlier_rounds", "settings", "end"),
     [
@@ -112,6 +118,7 @@ async def test_scheduled_private_start_says_when_the_budget_ends(
     assert f"ends after about {end}" in " ".join(started["warnings"])
 
 
+@pytest.mark.long
 async def test_repeated_private_run_logs_the_rest_of_its_budget(world: World, caplog: pytest.LogCaptureFixture) -> None:
     await train(world, 2, privacy=PRIVACY, repeat=5)
     await world.pass_time(6_000)
@@ -119,6 +126,7 @@ async def test_repeated_private_run_logs_the_rest_of_its_budget(world: World, ca
     assert "about 8 more rounds" in caplog.text
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("version", [1, 2])
 async def test_rollback_keeps_the_cost_of_all_rounds_in_the_manifest(world: World, version: int) -> None:
     await train(world, 1, privacy=PRIVACY)

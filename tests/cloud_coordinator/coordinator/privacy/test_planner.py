@@ -64,6 +64,7 @@ def test_larger_budget_gives_lower_noise_to_signal_ratio() -> None:
     assert ratios == sorted(ratios, reverse=True)
 
 
+@pytest.mark.long
 def test_planner_warns_about_weak_privacy_settings() -> None:
     loose = planner.plan(CoordinatorNoise(participations=2, delta=1e-3, separation=50, epsilon=20.0), FLEET)
     text = " ".join(loose["warnings"])
@@ -75,6 +76,7 @@ def test_planner_warns_about_weak_privacy_settings() -> None:
     assert 10 < FLEET.usual_participations() < 20
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("devices", "cohort", "warns"), [(50, 50, True), (500, 500, False), (5000, 500, False)])
 def test_plan_warns_if_the_fleet_is_too_small_for_the_noise(devices: int, cohort: int, warns: bool) -> None:
     fleet = PlannedFleet(devices=devices, cohort=cohort, rounds=50, parameters=6090)

@@ -37,6 +37,7 @@ def moved(world: World, version: int) -> np.ndarray:
     return step
 
 
+@pytest.mark.long
 async def test_dp_version_contains_noise_and_reports_its_epsilon(tmp_path: Path) -> None:
     privacy = CoordinatorNoise(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
     world, gateway = await world_of(tmp_path, privacy)
@@ -61,6 +62,7 @@ async def test_dp_version_contains_noise_and_reports_its_epsilon(tmp_path: Path)
     await world.close()
 
 
+@pytest.mark.long
 async def test_noise_key_survives_restart_and_differs_between_rounds(tmp_path: Path) -> None:
     world, gateway = await world_of(tmp_path, CoordinatorNoise(noise_multiplier=20.0))
     keys = []
@@ -78,6 +80,7 @@ async def test_noise_key_survives_restart_and_differs_between_rounds(tmp_path: P
     await world.close()
 
 
+@pytest.mark.long
 async def test_privacy_status_counts_rounds_without_dp(tmp_path: Path) -> None:
     """What they showed of a device is covered by no epsilon, so it must not look as if it were."""
     world, gateway = await world_of(tmp_path, CoordinatorNoise(participations=10))
@@ -93,6 +96,7 @@ async def test_privacy_status_counts_rounds_without_dp(tmp_path: Path) -> None:
     await world.close()
 
 
+@pytest.mark.long
 async def test_missing_dp_accounting_pauses_rounds_with_install_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,6 +57,7 @@ async def test_trust_metadata_is_published_before_the_manifest(trusting: Trustin
     assert trusting.member.trust.expires == T0 + DAY
 
 
+@pytest.mark.long
 async def test_trust_metadata_is_renewed_when_due_even_after_restart(trusting: Trusting) -> None:
     first = trusting.published
     await trusting.world.pass_time(DAY // 2 + 1000)
@@ -93,6 +94,7 @@ async def test_plans_follow_the_latest_published_policy(trusting: Trusting) -> N
     assert "policy" in rejected.detail
 
 
+@pytest.mark.long
 async def test_bundle_not_signed_by_owners_is_rejected_without_changes(trusting: Trusting) -> None:
     before = trusting.published
     trusting.owners.policy = replace(UNRESTRICTED_POLICY, version=2)
@@ -117,6 +119,7 @@ async def test_status_reports_expiring_and_stale_trust_metadata(trusting: Trusti
     assert status["stale"]
 
 
+@pytest.mark.long
 async def test_retained_messages_are_signed_again_after_key_rotation(trusting: Trusting) -> None:
     world = trusting.world
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])

@@ -48,6 +48,7 @@ async def test_an_evaluation_changes_neither_model_nor_run(tmp_path: Path, befor
     await world.close()
 
 
+@pytest.mark.long
 async def test_an_evaluation_follows_the_open_round_and_keeps_the_interval(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     await world.ask(Command.ROUND_START, rounds=2, interval=600.0)
@@ -85,6 +86,7 @@ async def test_evaluation_that_cannot_open_warns_and_leaves_state_idle(tmp_path:
     await world.close()
 
 
+@pytest.mark.long
 async def test_an_evaluation_shows_both_scores_and_releases_nothing(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     north.correct = 7

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
@@ -24,5 +25,6 @@ async def model_after(directory: Path, values: list[int]) -> bytes:
     return manifest.sha256
 
 
+@pytest.mark.long
 async def test_median_makes_the_same_version_if_one_site_of_three_lies(tmp_path: Path) -> None:
     assert await model_after(tmp_path / "honest", [2, 2, 2]) == await model_after(tmp_path / "lying", [2, 2, -8])

@@ -91,6 +91,7 @@ async def test_backup_and_restore_without_local_audit_log_use_database_copy(
     assert [each.what for each in read_log(log).entries] == ["log.begin", "fleet.quarantine", "coordinator.restore"]
 
 
+@pytest.mark.long
 async def test_corrupt_or_foreign_backup_is_rejected_without_changes(start: Start, tmp_path: Path) -> None:
     world, file = start("own"), tmp_path / "fleet.tar"
     write_backup(world.config, file, now=T0)
@@ -110,6 +111,7 @@ async def test_corrupt_or_foreign_backup_is_rejected_without_changes(start: Star
     assert (world.config.state / "coordinator.db").read_bytes() == database
 
 
+@pytest.mark.long
 async def test_a_release_can_be_rolled_back_after_a_restore_on_another_machine(start: Start, tmp_path: Path) -> None:
     first, second = start("first"), start("second")
     await train(first, 4)
@@ -123,6 +125,7 @@ async def test_a_release_can_be_rolled_back_after_a_restore_on_another_machine(s
     assert second.coordinator.context.blobs.has(second.manifest().releases[0].file.digest)
 
 
+@pytest.mark.long
 async def test_restore_on_an_empty_disk_brings_back_the_audit_logs_of_earlier_keys(
     start: Start, tmp_path: Path
 ) -> None:
@@ -138,6 +141,7 @@ async def test_restore_on_an_empty_disk_brings_back_the_audit_logs_of_earlier_ke
     assert [each.problem for each in reports.values()] == [""] * 3
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("is_standby", [False, True])
 async def test_restore_in_place_keeps_the_revocations_since_the_backup(
     start: Start, tmp_path: Path, is_standby: bool
@@ -154,6 +158,7 @@ async def test_restore_in_place_keeps_the_revocations_since_the_backup(
     assert world.coordinator.context.verifier.is_revoked(777)
 
 
+@pytest.mark.long
 async def test_damaged_trust_file_is_neither_backed_up_nor_stops_renewals(start: Start, tmp_path: Path) -> None:
     world, file = start("own"), tmp_path / "fleet.tar"
     path = world.config.state / "trust.bin"

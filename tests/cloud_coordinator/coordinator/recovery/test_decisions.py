@@ -113,6 +113,7 @@ async def test_decision_outlasts_a_restart_a_takeover_and_a_restore(
     assert not (await returns(fleet, Broadcast.DECISIONS, record)).report
 
 
+@pytest.mark.long
 async def test_settings_pause_and_json_permissions_outlast_a_restart_and_a_takeover(start: Start, fleet: World) -> None:
     await allow(fleet)
     await decide(fleet, Command.ROUND_START, rounds=7, aggregation={"weight_cap": 20})
@@ -131,6 +132,7 @@ async def test_settings_pause_and_json_permissions_outlast_a_restart_and_a_takeo
     assert (await send(fleet, START | {"id": "2"}))["error"] == "not_allowed"
 
 
+@pytest.mark.long
 async def test_restore_runs_no_round_with_outdated_settings_until_an_operator_resumes(fleet: World) -> None:
     record = await decide(fleet, Command.ROUND_START, rounds=7, aggregation={"weight_cap": 20})
     await restore(fleet)
@@ -158,6 +160,7 @@ async def test_standby_has_the_policy_and_the_revocations_without_the_fleets_hel
     assert (verifier.policy.version, verifier.revocations.serials) == (7, (77,))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_repeated", [False, True])
 async def test_rollback_of_the_first_canary_outlasts_a_restore(start: Start, tmp_path: Path, is_repeated: bool) -> None:
     world = start("fleet", autostart=False)
@@ -184,6 +187,7 @@ async def test_database_that_lacks_only_a_pause_opens_no_round(start: Start) -> 
     assert copy.state() is State.PAUSED
 
 
+@pytest.mark.long
 async def test_decisions_before_and_after_a_restore_both_last(fleet: World) -> None:
     await decide(fleet, Command.RELEASE_HOLD)
     record = await decide(fleet, Command.FLEET_WITHDRAW, id="a")
@@ -198,6 +202,7 @@ async def test_decisions_before_and_after_a_restore_both_last(fleet: World) -> N
     assert not (await returns(fleet, Broadcast.DECISIONS, record)).report
 
 
+@pytest.mark.long
 async def test_replayed_or_forged_record_changes_nothing(fleet: World) -> None:
     old = fleet.sent.retained[fleet.topics.broadcast(Broadcast.DECISIONS)]
     await decide(fleet, Command.FLEET_WITHDRAW, id="a")
@@ -224,6 +229,7 @@ async def test_record_goes_once_to_each_of_the_first_gateways_that_can_keep_it(f
     assert sent == [[], *[[record]] * 8, [], []]
 
 
+@pytest.mark.long
 async def test_task_that_is_not_running_gets_its_holds_when_it_starts(fleet: World) -> None:
     own, holds = fleet.coordinator.shared.decisions.current, Holds(held=True, rolled_back=4)
     later = replace(own, changes=(*own.changes, own.decided + 1), holds={"removed": holds}, sites=b"corrupt")

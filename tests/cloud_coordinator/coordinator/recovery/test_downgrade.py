@@ -39,6 +39,7 @@ async def outcomes(world: World) -> list[str]:
     return [row["outcome"] for row in (await world.ask(Command.ROUND_LIST)).result["rounds"]]
 
 
+@pytest.mark.long
 async def test_unknown_card_aborts_the_round_and_rejects_commands_until_a_model_rollback(training: World) -> None:
     blobs, latest = training.coordinator.context.blobs, training.coordinator.versions.recent[0]
     (card,) = blobs.put(with_limit(blobs.get(latest.card)))
@@ -56,6 +57,7 @@ async def test_unknown_card_aborts_the_round_and_rejects_commands_until_a_model_
     assert await outcomes(training) == ["committed", "aborted", "committed"]
 
 
+@pytest.mark.long
 async def test_status_works_if_the_scored_version_has_an_unknown_card(training: World) -> None:
     blobs = training.coordinator.context.blobs
     for version in training.coordinator.versions.recent:
@@ -68,6 +70,7 @@ async def test_status_works_if_the_scored_version_has_an_unknown_card(training: 
     assert not (await training.ask(Command.ROUND_STATUS)).error
 
 
+@pytest.mark.long
 async def test_unknown_plan_aborts_only_its_round(training: World) -> None:
     (record,) = training.store.rounds(limit=1)
     training.store.update_round(replace(record, plan=signed_with_limit(record.plan, training.fleet.coordinator)))
@@ -88,6 +91,7 @@ async def test_unknown_round_settings_pause_rounds_despite_autostart(training: W
     assert await outcomes(training) == ["committed", "aborted", "committed"]
 
 
+@pytest.mark.long
 async def test_unknown_manifest_is_signed_again_and_the_round_resumes(training: World) -> None:
     before, signed = training.manifest(), training.store.document(MANIFEST_DOCUMENT) or b""
     training.store.put_document(MANIFEST_DOCUMENT, signed_with_limit(signed, training.fleet.coordinator))
@@ -108,6 +112,7 @@ async def test_unknown_trust_bundle_is_not_signed_again_without_its_field_and_op
     assert path.read_bytes() == newer
 
 
+@pytest.mark.long
 async def test_unknown_revocation_list_stops_rounds_and_commands_until_a_newer_one_replaces_it(training: World) -> None:
     fleet = training.fleet
     newer = signed_with_limit(fleet.revocations(3, (77,)), fleet.signer("authority", Role.AUTHORITY, "_"))

@@ -54,6 +54,7 @@ async def catch_up(restored: World, fleet: World, order: tuple[Broadcast, ...]) 
             await restored.coordinator.adoption.adopt(source, version=manifest.version, signed=retained(fleet, what))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [(Broadcast.PLAN, Broadcast.MODEL), (Broadcast.MODEL, Broadcast.PLAN)])
 @pytest.mark.parametrize(("settings", "uncovered"), [({"rounds": 1}, 0), ({}, 0), ({"privacy": False}, 2)])
 async def test_restored_coordinator_counts_the_lost_rounds_without_noise(
@@ -71,6 +72,7 @@ async def test_restored_coordinator_counts_the_lost_rounds_without_noise(
     assert (statement["epsilon"] is None) == bool(uncovered)
 
 
+@pytest.mark.long
 async def test_pause_after_a_catch_up_is_marked_until_rounds_resume(start: Start) -> None:
     fleet = start("fleet", rounds=replace(private(), rounds=2))
     await train(fleet, 2)
@@ -104,6 +106,7 @@ async def test_a_backup_during_a_dp_round_omits_the_secret_of_its_noise(start: S
     assert secret not in (tmp_path / "fleet.tar").read_bytes()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("has_manifest", [True, False])
 async def test_a_new_database_that_catches_up_releases_nothing_new(start: Start, has_manifest: bool) -> None:
     fleet, new = start("fleet", rounds=plain_rounds(weight_cap=50, rounds=2)), start("new", autostart=False)

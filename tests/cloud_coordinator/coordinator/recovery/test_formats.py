@@ -58,6 +58,7 @@ async def config(start):
     return world.config
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("task", ["", "second"])
 @pytest.mark.parametrize("store", STORES)
 async def test_unknown_format_is_refused_at_the_start_and_nothing_changes(config, tmp_path, store, task):
@@ -73,6 +74,7 @@ async def test_unknown_format_is_refused_at_the_start_and_nothing_changes(config
     assert contents(config.state) == before
 
 
+@pytest.mark.long
 async def test_backup_with_an_unknown_server_state_does_not_replace_the_database(config, tmp_path):
     later = replace(config, state=shutil.copytree(config.state, tmp_path / "later"))
     STORES["server_state"](later.state)

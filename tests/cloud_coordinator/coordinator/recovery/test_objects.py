@@ -23,6 +23,7 @@ async def trained(start: Start) -> World:
     return world
 
 
+@pytest.mark.long
 async def test_a_corrupt_model_file_is_rebuilt_from_the_published_objects(trained: World) -> None:
     blobs, name = trained.coordinator.context.blobs, trained.store.versions(limit=1)[0].file
     assert name is not None
@@ -41,6 +42,7 @@ async def test_version_with_missing_patch_is_published_in_full(trained: World) -
     assert assemble(after, trained.coordinator.context.blobs).file
 
 
+@pytest.mark.long
 async def test_startup_fails_if_the_model_cannot_be_rebuilt(trained: World) -> None:
     name = trained.store.versions(limit=1)[0].file
     assert name is not None
@@ -50,6 +52,7 @@ async def test_startup_fails_if_the_model_cannot_be_rebuilt(trained: World) -> N
         await trained.restart()
 
 
+@pytest.mark.long
 async def test_assembled_model_with_wrong_sha256_is_rejected(trained: World) -> None:
     manifest = trained.manifest()
     with pytest.raises(RemoteProtocolError, match="wrong SHA-256"):

@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.recovery.readiness import check_brok
 from fleetfed.shared.errors import ConfigError
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tls", [True, False])
 async def test_the_check_leaves_the_active_coordinator_connected(start_any_broker: StartBroker, tls: bool) -> None:
     active = Client(start_any_broker(tls=tls).config("coordinator"), timeout=PATIENCE)
@@ -25,6 +26,7 @@ async def test_the_check_leaves_the_active_coordinator_connected(start_any_broke
         assert await active.publish("topic", b"still here") is None
 
 
+@pytest.mark.long_cases
 def test_a_certificate_that_the_broker_rejects_fails_the_check(
     any_broker: RunningBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
@@ -25,6 +26,7 @@ async def restore(world: World, *, clock_error_ms: int = 0) -> None:
     world.open()
 
 
+@pytest.mark.long
 async def test_command_from_before_a_restore_is_rejected_and_a_new_one_is_executed(start: Start) -> None:
     world = start("own")
     back_up(world)
@@ -40,6 +42,7 @@ async def test_command_from_before_a_restore_is_rejected_and_a_new_one_is_execut
     assert not (await world.ask(Command.ROUND_START)).error
 
 
+@pytest.mark.long
 async def test_restore_with_a_clock_that_was_ahead_locks_no_operator_out(start: Start) -> None:
     world = start("own")
     back_up(world)
@@ -47,6 +50,7 @@ async def test_restore_with_a_clock_that_was_ahead_locks_no_operator_out(start: 
     assert not (await world.ask(Command.ROUND_START)).error
 
 
+@pytest.mark.long
 async def test_withdrawn_json_permission_does_not_return_with_a_backup(start: Start) -> None:
     world = start("own")
     assert not await allow(world)

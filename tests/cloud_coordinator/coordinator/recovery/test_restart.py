@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
@@ -12,6 +13,7 @@ from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.messages import Command
 
 
+@pytest.mark.long
 async def test_a_restart_keeps_the_interval_since_the_last_training(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=plain_rounds(weight_cap=50, interval=60.0))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
@@ -32,6 +34,7 @@ async def test_a_restart_keeps_the_interval_since_the_last_training(tmp_path: Pa
     await world.close()
 
 
+@pytest.mark.long
 async def test_run_keeps_its_config_and_progress_across_restart(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=2)
     await world.run_round(north)

@@ -65,6 +65,7 @@ async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
     await made.world.close()
 
 
+@pytest.mark.long
 async def test_a_candidate_without_a_gain_waits_for_an_operator_and_fires_no_alert(fleet: Fleet) -> None:
     await release(fleet, TRAINED)
     await compare(fleet, 0.9, 0.9, 0.895, 0.9)
@@ -80,12 +81,14 @@ async def test_a_candidate_without_a_gain_waits_for_an_operator_and_fires_no_ale
     assert "rare or added class" not in await fleet.warnings()
 
 
+@pytest.mark.long
 async def test_the_smallest_gain_is_released(fleet: Fleet) -> None:
     await release(fleet, TRAINED)
     await compare(fleet, 0.9, 0.9, 0.901)
     assert named(fleet.world) == [4]
 
 
+@pytest.mark.long
 async def test_only_three_worse_candidates_in_a_row_fire_the_alert(fleet: Fleet) -> None:
     await release(fleet, TRAINED)
     await compare(fleet, 0.9, 0.85, 0.9, 0.85, 0.85)
@@ -96,6 +99,7 @@ async def test_only_three_worse_candidates_in_a_row_fire_the_alert(fleet: Fleet)
     assert "rare or added class" not in await fleet.warnings()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "card",
     [replace(TRAINED, arrived_trained=False), with_output(TRAINED, task=Task.REGRESSION, classes=0)],
@@ -107,6 +111,7 @@ async def test_a_tie_of_another_model_is_released(fleet: Fleet, card: ModelCard)
     assert named(fleet.world) == [3]
 
 
+@pytest.mark.long
 async def test_an_uncompared_candidate_needs_no_gain(fleet: Fleet) -> None:
     fleet.sites[0].compares = False
     await release(fleet, TRAINED)
@@ -124,6 +129,7 @@ class TyingEvaluator(Evaluator):
         return None
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("classes", "released"), [(5, 3), (4, 2)])
 async def test_a_tie_is_released_only_if_the_validation_set_has_all_classes(
     fleet: Fleet, classes: int, released: int
@@ -136,6 +142,7 @@ async def test_a_tie_is_released_only_if_the_validation_set_has_all_classes(
     assert ("must score better" in await fleet.warnings()) == (released == 2)
 
 
+@pytest.mark.long
 async def test_a_custom_evaluator_is_not_assumed_to_have_all_classes(fleet: Fleet) -> None:
     judged_by(fleet.world, ScriptedEvaluator(0.9, 0.9))
     await release(fleet, TRAINED)
@@ -161,6 +168,7 @@ def test_a_validation_set_has_all_classes_if_each_has_an_example(
     assert Evaluator(DataConfig(), arrays=data).has_all_classes(with_output(TRAINED, **output)) is expected
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("arrived_trained", [False, True])
 @pytest.mark.parametrize("is_pinned", [False, True])
 async def test_a_model_that_is_built_and_published_again_keeps_the_fleets_card(
@@ -179,6 +187,7 @@ async def test_a_model_that_is_built_and_published_again_keeps_the_fleets_card(
     assert versions.card(versions.recent[0]) == first
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("is_first", [False, True])
 @pytest.mark.parametrize("is_allowed_by_name", [False, True])
 async def test_a_build_that_only_looks_trained_gets_the_pinned_card_unless_the_owners_allow_its_own(

@@ -43,6 +43,7 @@ def test_candidate_passes_within_a_point_or_a_percent(
     assert (not decision(candidate, release, metric).rejection) == passes
 
 
+@pytest.mark.long
 @given(st.lists(st.floats(-0.02, 0.02), max_size=30))
 def test_no_release_on_fixed_data_is_more_than_the_tolerance_below_the_best(changes: list[float]) -> None:
     released = best = 0.5

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.shared.wire.messages import Command
@@ -28,6 +29,7 @@ async def test_only_a_change_of_the_active_releases_publishes_a_manifest(tmp_pat
     await world.close()
 
 
+@pytest.mark.long
 async def test_a_new_version_is_not_released_before_a_release_is_due(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     await world.ask(Command.ROUND_START, rounds=5)

@@ -37,6 +37,7 @@ async def hold_warnings(world: World) -> list[str]:
     return [each for each in (await world.ask(Command.ROUND_STATUS)).result["warnings"] if "are held" in each]
 
 
+@pytest.mark.long
 async def test_descendant_of_a_withdrawn_release_is_not_released(tmp_path: Path) -> None:
     world, north = await rolled_back(tmp_path)
     await world.restart()
@@ -50,6 +51,7 @@ async def test_descendant_of_a_withdrawn_release_is_not_released(tmp_path: Path)
     await world.close()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("held", [0, 1])
 @pytest.mark.parametrize("command", [Command.MODEL_ROLLBACK, Command.RELEASE_PROMOTE])
 async def test_operator_ends_only_the_rollbacks_hold(tmp_path: Path, command: Command, held: int) -> None:
@@ -63,6 +65,7 @@ async def test_operator_ends_only_the_rollbacks_hold(tmp_path: Path, command: Co
     await world.close()
 
 
+@pytest.mark.long
 async def test_model_rollback_ends_the_hold_if_training_has_already_returned(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     await improve(world, north)
@@ -74,6 +77,7 @@ async def test_model_rollback_ends_the_hold_if_training_has_already_returned(tmp
     await world.close()
 
 
+@pytest.mark.long
 async def test_promotion_of_a_canary_ends_no_hold(tmp_path: Path) -> None:
     world, north = await rolled_back(tmp_path)
     await improve(world, north)
@@ -127,6 +131,7 @@ def test_rollback_after_a_restore_stays_listed_when_the_fleets_earlier_release_a
 STEPS = st.lists(st.sampled_from(["release", "canary", "promote", "withdraw", "older"]), max_size=40)
 
 
+@pytest.mark.long
 @given(STEPS, st.sampled_from([0, limits.MAX_WITHDRAWN_VERSIONS + 30]))
 def test_active_release_rolls_back_every_withdrawn_version(steps: list[str], earlier: int) -> None:
     log, withdrawn = ReleaseLog().add(release(1), now=1), set()

@@ -68,6 +68,7 @@ def import_path(tmp_path, built, monkeypatch):
     return tmp_path / "digits.tflite"
 
 
+@pytest.mark.long
 async def test_a_tagger_gets_its_first_release_only_once_it_beats_silence(fleet, tmp_path):
     await begin(fleet, write_tagger(tmp_path, has_weights=False))
     assert fleet.world.plan()[0].analytics == AnalyticsQuery(chance=True)
@@ -79,6 +80,7 @@ async def test_a_tagger_gets_its_first_release_only_once_it_beats_silence(fleet,
     assert (row["version"], row["metric"], row["score"]) == (4, "holdout_balanced_accuracy", 0.75)
 
 
+@pytest.mark.long
 async def test_a_taggers_first_release_waits_if_the_devices_send_no_balanced_score(fleet, tmp_path):
     await begin(fleet, write_tagger(tmp_path, has_weights=False))
     await fleet.rounds(3, holdout_score=0.99)
@@ -91,6 +93,7 @@ async def test_a_tagger_is_compared_by_its_balanced_score(fleet, tmp_path):
     assert fleet.world.plan()[0].compare.metric is Metric.BALANCED_ACCURACY
 
 
+@pytest.mark.long
 async def test_a_release_of_an_import_is_listed_beside_its_original(fleet, import_path):
     await begin(fleet, import_path)
     await fleet.rounds(2, comparison=Comparison(examples=10, candidate=0.875, release=0.75, original=0.5))

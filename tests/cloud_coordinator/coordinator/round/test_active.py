@@ -22,6 +22,7 @@ def traces(directory: Path, secret: bytes) -> list[str]:
     return [path.name for path in directory.rglob("*") if path.is_file() and secret in path.read_bytes()]
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("outcome", [Outcome.COMMITTED, Outcome.ABORTED])
 async def test_round_secret_is_wiped_from_disk_when_the_round_ends(worlds: Any, outcome: Outcome) -> None:
     world = worlds(fleet=SignedFleet(policy=UNRESTRICTED_POLICY), rounds=secure_settings(rounds=1))
@@ -51,6 +52,7 @@ class _Interrupted(CoordinatorStore):
         return super().wipe()
 
 
+@pytest.mark.long
 async def test_round_secret_left_by_a_crash_is_wiped_at_next_start(worlds: Any, tmp_path: Path) -> None:
     world = worlds(fleet=SignedFleet(policy=UNRESTRICTED_POLICY), store=_Interrupted)
     await world.join(ScriptedGateway(world.fleet, "g", DEVICES))

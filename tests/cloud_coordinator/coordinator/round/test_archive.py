@@ -27,6 +27,7 @@ def told(world: World) -> tuple[RoundResult, ...]:
     return world.opened(Results, world.sent.retained[world.topics.broadcast(Broadcast.RESULTS)])[0].rounds
 
 
+@pytest.mark.long
 async def test_committed_round_result_reports_its_version(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
@@ -46,6 +47,7 @@ async def test_aborted_round_result_reports_the_reason(world: World) -> None:
     assert told(world) == (RoundResult(round=1, plan=short_id(first), reason="a wrong rate"),)
 
 
+@pytest.mark.long
 async def test_gateway_that_misses_its_reveal_is_reported_as_late(world: World) -> None:
     north, south = (ScriptedGateway(world.fleet, site, devices) for site, devices in (("north", "ab"), ("south", "cd")))
     await world.join(north, south)
@@ -59,6 +61,7 @@ async def test_gateway_that_misses_its_reveal_is_reported_as_late(world: World) 
     assert told(world)[0].left_out == {"late": short_id(silent.id)}
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", [RESULTS_DOCUMENT, PLAN_DOCUMENT])
 async def test_a_stored_message_without_a_header_is_reported_as_corrupt_state(world: World, name: str) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])

@@ -67,6 +67,7 @@ async def waiting_for(world: World) -> str:
     return str((await world.ask(Command.ROUND_STATUS)).result["waiting_for"])
 
 
+@pytest.mark.long
 async def test_a_version_that_diverged_on_the_validation_set_is_undone(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.1))
     await rounds(world, north, 5)
@@ -96,6 +97,7 @@ async def test_a_version_that_diverged_on_the_validation_set_is_undone(world: Wo
     assert not world.coordinator.machine.run.diverged
 
 
+@pytest.mark.long
 async def test_pause_lists_a_setting_last_if_it_was_changed_back(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.9, 0.9, 0.1, 0.1))
     await rounds(world, north, 5)
@@ -105,6 +107,7 @@ async def test_pause_lists_a_setting_last_if_it_was_changed_back(world: World, n
     assert "training.learning_rate = null, training.learning_rate = 5.0. " in await waiting_for(world)
 
 
+@pytest.mark.long
 async def test_holdout_divergence_restores_the_last_good_version(world: World, north: ScriptedGateway) -> None:
     north.correct = 9
     await rounds(world, north, 6)
@@ -130,6 +133,7 @@ async def test_holdout_divergence_restores_the_last_good_version(world: World, n
     assert world.manifest().parent == restored.version
 
 
+@pytest.mark.long
 async def test_divergence_report_names_newly_enabled_dp_noise_as_the_cause(
     world: World, north: ScriptedGateway
 ) -> None:
@@ -144,6 +148,7 @@ async def test_divergence_report_names_newly_enabled_dp_noise_as_the_cause(
     assert "privacy.noise_multiplier = 20.0" in await waiting_for(world)
 
 
+@pytest.mark.long
 async def test_rounds_continue_if_stop_at_divergence_is_disabled(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.1, 0.1))
     await rounds(world, north, 5)
@@ -153,6 +158,7 @@ async def test_rounds_continue_if_stop_at_divergence_is_disabled(world: World, n
     assert world.coordinator.machine.state is State.FINISHED
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("loss", [math.nan, math.inf])
 async def test_version_with_non_finite_loss_is_never_published(
     world: World, north: ScriptedGateway, loss: float
@@ -164,6 +170,7 @@ async def test_version_with_non_finite_loss_is_never_published(
     assert "not finite" in await waiting_for(world)
 
 
+@pytest.mark.long
 async def test_a_negative_loss_that_is_monitored_pauses_nothing(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*[0.9] * 5)).loss = -0.8
     await rounds(world, north, 1, monitor="loss")
@@ -171,6 +178,7 @@ async def test_a_negative_loss_that_is_monitored_pauses_nothing(world: World, no
     assert world.coordinator.machine.state is State.FINISHED
 
 
+@pytest.mark.long
 async def test_training_that_diverges_on_most_devices_stops_the_rounds(world: World, north: ScriptedGateway) -> None:
     north.correct = 9
     await rounds(world, north, 6)
@@ -187,6 +195,7 @@ async def test_training_that_diverges_on_most_devices_stops_the_rounds(world: Wo
     assert world.manifest().sha256 == good.sha256
 
 
+@pytest.mark.long
 async def test_published_model_resets_the_divergence_baseline(
     world: World, north: ScriptedGateway, tmp_path: Path
 ) -> None:
@@ -197,6 +206,7 @@ async def test_published_model_resets_the_divergence_baseline(
     assert world.manifest().version == answer.result["version"] + 1
 
 
+@pytest.mark.long
 async def test_regression_model_divergence_is_detected_by_its_error(
     world: World, north: ScriptedGateway, tmp_path: Path
 ) -> None:

@@ -42,6 +42,7 @@ async def test_client_selection_always_reaches_quorum_minimum(tmp_path: Path) ->
     await world.close()
 
 
+@pytest.mark.long
 async def test_too_small_fraction_is_reported_before_a_round_opens(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
     await world.join(ScriptedGateway(world.fleet, "north", [f"d-{number}" for number in range(10)]))
@@ -52,6 +53,7 @@ async def test_too_small_fraction_is_reported_before_a_round_opens(tmp_path: Pat
     await world.close()
 
 
+@pytest.mark.long
 async def test_training_time_limit_is_150_percent_of_the_typical_time(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)

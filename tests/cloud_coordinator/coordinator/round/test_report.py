@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
@@ -13,6 +14,7 @@ from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.results import short_id
 
 
+@pytest.mark.long
 async def test_the_result_names_the_proposal_of_a_failed_sum(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     await world.run_round(north)
@@ -24,6 +26,7 @@ async def test_the_result_names_the_proposal_of_a_failed_sum(world: World, north
     assert result_of(record, [failed]).left_out == {"out_of_range": short_id(proposal)}
 
 
+@pytest.mark.long
 async def test_the_report_adds_up_all_gateways_and_groups_unknown_reasons(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     await world.run_round(north)

@@ -26,6 +26,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await world.close()
 
 
+@pytest.mark.long
 async def test_completed_round_publishes_a_version_and_opens_the_next(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     assert world.coordinator.machine.state is State.WAITING
@@ -38,6 +39,7 @@ async def test_completed_round_publishes_a_version_and_opens_the_next(world: Wor
     assert world.plan()[0].train.model_sha256 == world.manifest().sha256
 
 
+@pytest.mark.long
 async def test_an_abort_after_a_commit_leaves_the_model_unchanged(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
@@ -69,6 +71,7 @@ class Witness(Observer):
         return [f"{len(self.calls)} calls"]
 
 
+@pytest.mark.long
 async def test_an_observer_prepares_before_the_transaction_and_records_every_outcome_inside_it(world: World) -> None:
     witness, north = Witness(world), ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
@@ -84,6 +87,7 @@ async def test_an_observer_prepares_before_the_transaction_and_records_every_out
     assert "3 calls" in status["warnings"]
 
 
+@pytest.mark.long
 async def test_a_hold_that_arrives_while_a_release_is_prepared_prevents_that_release(tmp_path: Path) -> None:
     world = World(tmp_path, release=ReleaseConfig(every=1))
 

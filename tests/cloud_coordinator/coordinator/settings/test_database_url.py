@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.shared.system.blobstore import BlobStore
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("name", ["final?", "a#b", "100%", "%41", "a b&c=d", "me@host:1", "größe"])
 def test_a_database_with_a_special_character_in_its_path_stays_in_its_directory(tmp_path: Path, name: str) -> None:
     directory = tmp_path / name

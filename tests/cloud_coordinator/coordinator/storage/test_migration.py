@@ -57,6 +57,7 @@ def test_failed_backup_or_script_leaves_the_database_unchanged(
         assert again.rounds(limit=9) == [ROUND]
 
 
+@pytest.mark.long_cases
 def test_older_version_rejects_an_incompatible_schema_but_reads_its_backup(
     store: CoordinatorStore, url: str, blobs: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,6 +36,7 @@ def write(
     return sorted(entry.what for report in reports for entry in report.entries)
 
 
+@pytest.mark.long
 def test_audit_log_and_trust_metadata_carry_over_on_failover(tmp_path: Path, store: CoordinatorStore) -> None:
     assert write(tmp_path / "a", store, "1", "2") == ["1", "2"]
     assert write(tmp_path / "b", store, "3", identity=NEW) == ["1", "2", "3"]
@@ -47,6 +48,7 @@ def test_audit_log_and_trust_metadata_carry_over_on_failover(tmp_path: Path, sto
     assert (tmp_path / "a" / TRUST_FILE).read_bytes() == b"new policy"
 
 
+@pytest.mark.long
 def test_rolled_back_entry_is_replaced_by_the_other_machines_log(tmp_path: Path, store: CoordinatorStore) -> None:
     write(tmp_path / "a", store, "1")
     with pytest.raises(KeyError), store.transaction():  # noqa: PT012
@@ -57,6 +59,7 @@ def test_rolled_back_entry_is_replaced_by_the_other_machines_log(tmp_path: Path,
     assert "undone" in (tmp_path / "a" / f"{LOG_FILE_NAME}.replaced").read_text()
 
 
+@pytest.mark.long
 def test_a_database_from_an_older_dump_does_not_shorten_the_log(tmp_path: Path, store: CoordinatorStore) -> None:
     write(tmp_path / "a", store, "1")
     dump = store.files()

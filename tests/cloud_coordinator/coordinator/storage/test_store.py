@@ -47,6 +47,7 @@ def test_bit_flip_that_turns_a_document_into_a_string_is_corruption(tmp_path: Pa
         CoordinatorStore(f"sqlite:///{file}", blobs)
 
 
+@pytest.mark.long_cases
 def test_records_are_unchanged_after_reopening_the_store(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.add_version(VERSION)
     store.open_round(ROUND)
@@ -60,6 +61,7 @@ def test_records_are_unchanged_after_reopening_the_store(store: CoordinatorStore
     again.close()
 
 
+@pytest.mark.long_cases
 def test_large_partials_are_kept_in_the_blob_store_until_the_round_is_closed(
     store: CoordinatorStore, blobs: BlobStore
 ) -> None:
@@ -75,6 +77,7 @@ def test_large_partials_are_kept_in_the_blob_store_until_the_round_is_closed(
         store.words(3, "g")
 
 
+@pytest.mark.long_cases
 def test_interrupted_nested_transaction_is_rolled_back_entirely(
     store: CoordinatorStore, url: str, blobs: BlobStore
 ) -> None:
@@ -96,6 +99,7 @@ def test_interrupted_nested_transaction_is_rolled_back_entirely(
     again.close()
 
 
+@pytest.mark.long_cases
 def test_device_contributions_count_only_rounds_with_a_version(store: CoordinatorStore) -> None:
     for number, version in ((1, 0), (2, 2), (3, 0), (4, 3), (5, 0)):
         store.open_round(replace(ROUND, number=number))
@@ -110,6 +114,7 @@ def test_device_contributions_count_only_rounds_with_a_version(store: Coordinato
     assert store.device("new5") is None
 
 
+@pytest.mark.long_cases
 def test_contributions_of_over_1000_devices_are_all_counted(store: CoordinatorStore) -> None:
     members = [replace(MEMBER, device=f"d{i}") for i in range(1_203)]
     for number in (1, 2):
@@ -119,6 +124,7 @@ def test_contributions_of_over_1000_devices_are_all_counted(store: CoordinatorSt
     assert len(store.devices()) == 1_203
 
 
+@pytest.mark.long_cases
 def test_rolled_back_exchange_is_not_served_from_cache(store: CoordinatorStore) -> None:
     with suppress(KeyboardInterrupt), store.transaction():
         store.add_exchange(EXCHANGE)
@@ -129,6 +135,7 @@ def test_rolled_back_exchange_is_not_served_from_cache(store: CoordinatorStore) 
     assert store.exchanges(3) == [other]
 
 
+@pytest.mark.long_cases
 def test_old_exchanges_are_deleted_per_gateway(store: CoordinatorStore) -> None:
     for number, gateway in ((2, "g"), (2, "h"), (3, "g")):
         store.add_exchange(replace(EXCHANGE, round=number, gateway=gateway))
@@ -139,6 +146,7 @@ def test_old_exchanges_are_deleted_per_gateway(store: CoordinatorStore) -> None:
         store.words(2, "g")
 
 
+@pytest.mark.long_cases
 def test_stored_responses_are_deleted_after_request_expiry(store: CoordinatorStore) -> None:
     store.add_response(MessageId(b"1" * 16), operator="o", expires=10, response=b"one", now=1)
     store.add_response(MessageId(b"2" * 16), operator="o", expires=30, response=b"two", now=20)
@@ -146,6 +154,7 @@ def test_stored_responses_are_deleted_after_request_expiry(store: CoordinatorSto
     assert store.response(MessageId(b"2" * 16)) == b"two"
 
 
+@pytest.mark.long_cases
 def test_schema_mismatch_error_names_both_versions(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.put_document("schema", b"99")
     with pytest.raises(StorageError, match=f"has schema 99, but FleetFed .* uses schema {tables.SCHEMA_VERSION}"):
@@ -159,6 +168,7 @@ def test_non_database_file_raises_storage_error(url: str, tmp_path: Path, blobs:
         CoordinatorStore(url, blobs)
 
 
+@pytest.mark.long
 @on_a_server
 def test_second_store_is_rejected_until_the_first_is_closed(
     store: CoordinatorStore, url: str, blobs: BlobStore
@@ -171,6 +181,7 @@ def test_second_store_is_rejected_until_the_first_is_closed(
     again.close()
 
 
+@pytest.mark.long
 @on_a_server
 def test_disconnected_store_cannot_write_after_takeover(
     store: CoordinatorStore, url: str, blobs: BlobStore, postgresql: PostgreSQL
@@ -191,6 +202,7 @@ def test_invalid_database_url_raises_config_error(url: str, blobs: BlobStore) ->
         CoordinatorStore(url, blobs)
 
 
+@pytest.mark.long_cases
 def test_drop_seals_keeps_only_the_open_rounds_secret(store: CoordinatorStore) -> None:
     for number in (1, 2, 3):
         store.add_seal(number, bytes([number]) * 32)
@@ -216,6 +228,7 @@ def test_dropped_secret_is_wiped_from_all_database_files(store: CoordinatorStore
     assert traces() == []
 
 
+@pytest.mark.long
 @in_a_file
 def test_wal_wipe_blocked_by_a_reader_is_logged(
     store: CoordinatorStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -231,6 +244,7 @@ def test_wal_wipe_blocked_by_a_reader_is_logged(
     assert store.wipe()
 
 
+@pytest.mark.long_cases
 def test_pruning_old_rounds_keeps_history_and_deletes_messages(store: CoordinatorStore) -> None:
     for number in (2, 3):
         store.open_round(replace(ROUND, number=number))
@@ -241,6 +255,7 @@ def test_pruning_old_rounds_keeps_history_and_deletes_messages(store: Coordinato
     assert store.exchanges(3) == [EXCHANGE]
 
 
+@pytest.mark.long_cases
 def test_pruning_the_history_keeps_what_a_withdrawal_and_a_rollback_need(store: CoordinatorStore) -> None:
     store.add_version(replace(VERSION, version=1, origin=Origin.PUBLISHED, source=0, round=0, file=None))
     for number in range(1, 10):
@@ -256,6 +271,7 @@ def test_pruning_the_history_keeps_what_a_withdrawal_and_a_rollback_need(store: 
     assert (found.contributions, found.last_version_without) == (3, 3)
 
 
+@pytest.mark.long_cases
 def test_byte_costs_are_summed_as_integers(store: CoordinatorStore) -> None:
     for number in (1, 2, 3):
         store.add_costs(number, {("north", "ann"): {"updates": 2, "sent": 2**40}, ("north", ""): {"sent": 1}}, keep=2)
@@ -264,6 +280,7 @@ def test_byte_costs_are_summed_as_integers(store: CoordinatorStore) -> None:
     assert (row["site"], row["first"], row["sent"], type(row["sent"]), row["gain"]) == ("north", 2, 2**41 + 2, int, 0.5)
 
 
+@pytest.mark.long_cases
 def test_references_take_no_more_memory_with_a_longer_history(store: CoordinatorStore) -> None:
     with store.transaction():
         for number in range(1, 401):
@@ -279,6 +296,7 @@ def test_references_take_no_more_memory_with_a_longer_history(store: Coordinator
     assert peak < 60_000
 
 
+@pytest.mark.long_cases
 def test_history_counts_rounds_since_publish_except_rolled_back_ones(
     store: CoordinatorStore,
 ) -> None:

@@ -17,6 +17,7 @@ from fleetfed.shared.wire.messages import BlobRef
 from tests.cloud_coordinator.coordinator.storage.records import EXCHANGE, MEMBER, ROUND
 
 
+@pytest.mark.long_cases
 def test_stored_reveal_result_determines_the_contributors(store: CoordinatorStore) -> None:
     store.open_round(ROUND)
     names = [bytes([number]) * 16 for number in range(4)]

@@ -38,6 +38,7 @@ def test_every_version_is_evaluated_with_its_own_weights(tmp_path: Path) -> None
     assert it.evaluate(MODEL.data, MODEL.card) == first != other
 
 
+@pytest.mark.long
 def test_inference_only_export_has_the_accuracy_of_its_source(tmp_path: Path) -> None:
     x = np.random.default_rng(1).random((40, *MODEL.card.input_shape), dtype=np.float32)
     it = evaluator(tmp_path, x, np.arange(40) % MODEL.card.classes)

@@ -43,6 +43,7 @@ async def last_row(world: World) -> dict[str, Any]:
     return (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
 
 
+@pytest.mark.long
 async def test_monitored_metric_drives_the_target_and_releases(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     await world.ask(Command.ROUND_START, monitor="recall", target=0.8)
@@ -81,6 +82,7 @@ async def test_class_counts_give_a_baseline_that_only_operators_see_exactly(
     await world.close()
 
 
+@pytest.mark.long
 async def test_unmeasured_monitored_metric_produces_a_warning(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     await world.ask(Command.ROUND_START, rounds=1, monitor="auc")
@@ -90,6 +92,7 @@ async def test_unmeasured_monitored_metric_produces_a_warning(tmp_path: Path) ->
     await world.close()
 
 
+@pytest.mark.long
 async def test_a_release_from_before_the_run_is_compared_in_the_new_metric(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     await world.ask(Command.ROUND_START, rounds=2, metrics=["recall"])
@@ -101,6 +104,7 @@ async def test_a_release_from_before_the_run_is_compared_in_the_new_metric(tmp_p
     await world.close()
 
 
+@pytest.mark.long
 async def test_early_stopping_survives_a_restart_and_releases_the_best_version(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     judged_by(world, ScriptedEvaluator(0.7, 0.9, 0.8))
@@ -117,6 +121,7 @@ async def test_early_stopping_survives_a_restart_and_releases_the_best_version(t
     await world.close()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("sites", "recall"), [(3, 0.5), (2, 0.75)])
 async def test_one_masked_sum_cannot_reach_the_target(tmp_path: Path, sites: int, recall: float) -> None:
     world = World(tmp_path, autostart=False, rounds=round_config(minimum_cohort=2, weight_cap=50))
@@ -150,6 +155,7 @@ async def test_the_report_has_the_pooled_value_and_the_history_the_limited_one(
     await world.close()
 
 
+@pytest.mark.long
 async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +186,7 @@ async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     await world.close()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("allowed", [False, True])
 async def test_plan_requests_metric_counts_only_if_the_policy_allows_it(tmp_path: Path, allowed: bool) -> None:
     world = World(tmp_path, autostart=False, start=False)

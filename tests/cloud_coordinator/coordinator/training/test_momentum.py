@@ -54,14 +54,17 @@ async def restarts(directory: Path, events: dict[int, str], *, during_round: boo
     return plain
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [Command.FLEET_QUARANTINE, Command.FLEET_WITHDRAW, "revoke"])
 async def test_momentum_restarts_once_after_an_exclusion(tmp_path: Path, how: str) -> None:
     assert await restarts(tmp_path, {4: how}) == [4]
 
 
+@pytest.mark.long
 async def test_exclusion_during_a_round_restarts_the_momentum_after_it(tmp_path: Path) -> None:
     assert await restarts(tmp_path, {4: Command.FLEET_QUARANTINE}, during_round=True) == [5]
 
 
+@pytest.mark.long
 async def test_end_of_a_quarantine_keeps_the_momentum(tmp_path: Path) -> None:
     assert await restarts(tmp_path, {1: Command.FLEET_QUARANTINE, 4: Command.FLEET_UNQUARANTINE}) == []

@@ -31,6 +31,7 @@ async def test_first_plan_has_the_lowered_clip_and_its_round_reports_that(world:
     assert any("the clip was lowered" in warning for warning in status["warnings"])
 
 
+@pytest.mark.long
 async def test_rollback_after_a_restart_restores_the_clip_of_that_version(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=1, privacy=PRIVACY)
     first_clip = clip_of(world.plan()[0].train)
@@ -43,6 +44,7 @@ async def test_rollback_after_a_restart_restores_the_clip_of_that_version(world:
     assert clip_of(world.plan()[0].train) == first_clip
 
 
+@pytest.mark.long
 async def test_start_in_a_small_fleet_names_the_devices_needed(world: World, north: ScriptedGateway) -> None:
     (warning,) = (await world.ask(Command.ROUND_START, privacy=PRIVACY)).result["warnings"]
     # 20 * sqrt(65 parameters / 4 rounds) / 0.4

@@ -98,12 +98,14 @@ async def training(tmp_path: Path) -> AsyncIterator[Training]:
     await training.world.close()
 
 
+@pytest.mark.long
 async def test_momentum_carries_over_to_the_next_round(training: Training) -> None:
     assert await training.acceleration() == pytest.approx(1)
     assert await training.acceleration() == pytest.approx(1.25, rel=0.02)
     assert await training.acceleration() > 1.4
 
 
+@pytest.mark.long
 async def test_restarted_coordinator_makes_the_same_file(training: Training, tmp_path: Path) -> None:
     restarted = Training(tmp_path / "restarted")
     await restarted.join()
@@ -116,6 +118,7 @@ async def test_restarted_coordinator_makes_the_same_file(training: Training, tmp
     await restarted.world.close()
 
 
+@pytest.mark.long
 async def test_aborted_round_leaves_the_momentum_unchanged(training: Training, tmp_path: Path) -> None:
     aborted = Training(tmp_path / "aborted")
     await aborted.join()
@@ -128,6 +131,7 @@ async def test_aborted_round_leaves_the_momentum_unchanged(training: Training, t
     await aborted.world.close()
 
 
+@pytest.mark.long
 async def test_rollback_starts_without_momentum(training: Training) -> None:
     await training.acceleration(4)
     await training.stop()
@@ -136,6 +140,7 @@ async def test_rollback_starts_without_momentum(training: Training) -> None:
     assert await training.acceleration() == pytest.approx(1)
 
 
+@pytest.mark.long
 async def test_restored_checkpoint_starts_without_momentum(training: Training) -> None:
     judged_by(training.world, ScriptedEvaluator(*GOOD, 0.1, 0.1, *GOOD))
     await training.acceleration(len(GOOD) + 2)
@@ -144,6 +149,7 @@ async def test_restored_checkpoint_starts_without_momentum(training: Training) -
     assert await training.acceleration() == pytest.approx(1)
 
 
+@pytest.mark.long
 async def test_candidates_that_the_gate_rejects_keep_the_momentum(training: Training) -> None:
     judged_by(training.world, ScriptedEvaluator(0.95, *[0.9] * 4))
     await training.stop()
@@ -157,6 +163,7 @@ async def test_candidates_that_the_gate_rejects_keep_the_momentum(training: Trai
     assert min(accelerations[2:]) > 1.3
 
 
+@pytest.mark.long
 async def test_published_model_starts_without_momentum(training: Training, tmp_path: Path) -> None:
     await training.acceleration(3)
     await training.stop()
@@ -165,6 +172,7 @@ async def test_published_model_starts_without_momentum(training: Training, tmp_p
     assert await training.acceleration() == pytest.approx(1)
 
 
+@pytest.mark.long
 async def test_status_and_history_name_the_optimizer_of_each_run(training: Training) -> None:
     await training.acceleration(2)
     assert (await training.status())["server_optimizer"] == "nesterov"
@@ -177,6 +185,7 @@ async def test_status_and_history_name_the_optimizer_of_each_run(training: Train
     assert [row.get("server_optimizer") for row in status["history"]] == ["nesterov", "nesterov", None, "fedavg"]
 
 
+@pytest.mark.long
 async def test_fleet_trains_a_model_that_can_forget_without_momentum(training: Training, tmp_path: Path) -> None:
     file = write_model(tmp_path, seed=2, name="deployed")
     card = file.with_suffix(".card")

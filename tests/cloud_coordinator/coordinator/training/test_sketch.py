@@ -78,10 +78,12 @@ def undone_after(state: NoiseDecay, fraction: float, rounds: int) -> NoiseDecay:
     return state
 
 
+@pytest.mark.long
 def test_sketch_keeps_its_size_while_devices_undo_no_noise() -> None:
     assert undone_after(NoiseDecay(), 0.0, 10).assumed == 0
 
 
+@pytest.mark.long
 def test_sketch_grows_after_one_harmful_round_and_shrinks_once_the_harm_ends() -> None:
     grown = undone_after(NoiseDecay(), 0.5, 1)
     assert grown.assumed == pytest.approx(0.5, rel=0.1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import write_model
@@ -13,6 +14,7 @@ from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command
 
 
+@pytest.mark.long
 async def test_a_step_that_devices_would_reject_is_scaled_down(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     await world.run_round(north)
@@ -28,6 +30,7 @@ async def test_a_step_that_devices_would_reject_is_scaled_down(world: World, nor
     assert "largest_step" not in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
 
 
+@pytest.mark.long
 async def test_a_model_file_that_has_changed_since_the_first_start_is_reported(world: World) -> None:
     assert (await world.ask(Command.ROUND_STATUS)).result["warnings"] == []
     file = world.config.model.file if world.config.model else Path()

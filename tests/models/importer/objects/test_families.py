@@ -70,6 +70,7 @@ def test_loss_equals_its_definition_also_for_equal_boxes(family) -> None:
         assert runtime.evaluate(X, y).loss_sum == pytest.approx(expected, rel=1e-3)
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("chunk", [1, 7])
 def test_score_is_the_f1_of_all_pictures_whatever_the_batches(chunk) -> None:
     built = model()
@@ -89,6 +90,7 @@ def test_hidden_layers_change_the_other_class_but_never_the_boxes() -> None:
     assert not np.allclose(after[..., 5], before[..., 5])
 
 
+@pytest.mark.long
 def test_head_learns_on_the_rounded_features_of_a_quantized_file() -> None:
     built = imported(ssd(feature_step=10), train_classes=["0", "2"], input_range=(0, 1))
     file = trained(built, epochs=3)
@@ -97,6 +99,7 @@ def test_head_learns_on_the_rounded_features_of_a_quantized_file() -> None:
             np.testing.assert_allclose(runtime.infer(x), released(built, file).infer(X), atol=1e-4)
 
 
+@pytest.mark.long
 def test_detections_equal_those_of_the_post_processing_operator() -> None:
     built = model("ssd")
     assert built.card.objects
@@ -116,6 +119,7 @@ def test_detections_equal_those_of_the_post_processing_operator() -> None:
         assert [found["label"][0], *found["box"][0]] == pytest.approx([labels[0], *box], abs=1e-5)
 
 
+@pytest.mark.long
 def test_pictures_without_labels_end_false_alarms() -> None:
     built = replace(model(), data=trained(model()))
     before, after = (released(built, each).infer(X)[..., 4].max() for each in (built.data, trained(built, 0 * Y)))
@@ -154,6 +158,7 @@ def test_card_with_a_filter_that_the_original_lacks_is_not_written_back() -> Non
         write_back(model().data, replace(card, origin=replace(card.origin, layers=layers)))
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("squash", "options", "message"),
     [
@@ -172,6 +177,7 @@ def test_file_or_options_that_do_not_fit_are_rejected(squash, options, message) 
         imported(ssd(squash), **options)
 
 
+@pytest.mark.long
 def test_packed_class_may_be_renamed_but_not_moved() -> None:
     file = io.BytesIO(ssd("LOGISTIC"))
     with zipfile.ZipFile(file, "a") as packed:

@@ -63,6 +63,7 @@ def grid_model(cell: int, hidden: int) -> tuple[Writer, int]:
     return write, logits
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("cell", "hidden", "grid"), [(8, 5, (4, 8)), (16, 32, (2, 4)), (4, 5, None)])
 def test_other_cell_sizes_need_edge_impulses_head(cell, hidden, grid) -> None:
     objects = imported(grid_model(cell, hidden)[0].graph).card.objects

@@ -17,6 +17,7 @@ def loss_and_gradient(built):
         return runtime.gradients(pictures / np.float32(255), y, np.ones(len(y), np.float32))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("classes", [["0", "2"], ["0", "1", "2"]], ids=["some", "all"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_short_step_has_the_loss_and_the_gradient_of_the_whole_one(family, classes, monkeypatch) -> None:

@@ -33,6 +33,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await world.close()
 
 
+@pytest.mark.long
 async def test_the_headline_and_the_sites_count_the_same_answers(world: World) -> None:
     feed, fleet = Feed(WorldClient(world)), world.coordinator.fleet
     await world.ask("round.start", rounds=1)

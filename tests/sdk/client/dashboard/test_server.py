@@ -180,6 +180,7 @@ async def test_the_file_that_opens_the_browser_is_private_and_temporary(
     assert not file.parent.exists()
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("path", "status"), [("/", 200), ("/view", 403)])
 async def test_a_response_forbids_framing_and_caching_despite_large_cookies(
     client: WorldClient, path: str, status: int

@@ -26,6 +26,7 @@ def write_mnist(path: Path) -> dict[str, Any]:
     return arrays
 
 
+@pytest.mark.long
 def test_mnist_loads_identically_from_npz_and_idx_files(tmp_path: Path) -> None:
     for name, array in write_mnist(tmp_path / "mnist.npz").items():
         kind = "images-idx3" if name.startswith("x") else "labels-idx1"

@@ -39,6 +39,7 @@ def test_the_baselines_train_on_as_many_examples_as_the_fleet(tmp_path: Path) ->
     assert rows["FleetFed"].rounds_of == {"a": 2, "b": 2}
 
 
+@pytest.mark.long
 def test_a_row_without_a_mode_uses_secure_aggregation(tmp_path: Path) -> None:
     def sent(**changes: Any) -> list[int]:
         return measure(tmp_path, rounds=1, **changes)[0]["FleetFed"].bytes_up
@@ -46,6 +47,7 @@ def test_a_row_without_a_mode_uses_secure_aggregation(tmp_path: Path) -> None:
     assert sent() == sent(mode="secure") != sent(mode="plain")
 
 
+@pytest.mark.long
 def test_central_training_beats_the_fleet_which_beats_each_device_alone(tmp_path: Path) -> None:
     data = FleetExamples(partition(X[:200], Y[:200], devices=5, by="shards"), (X[200:], Y[200:]))
     table = replace(TABLE, baselines=True)
@@ -59,6 +61,7 @@ def test_a_nested_change_overrides_the_tables_setting(tmp_path: Path) -> None:
     assert measure(tmp_path, table, training={"epochs": 2})[0]["FleetFed"].examples == [2 * 2 * 8]
 
 
+@pytest.mark.long
 def test_a_row_is_reused_only_for_the_same_data_seed_and_settings(tmp_path: Path) -> None:
     first, _ = measure(tmp_path, rounds=1)
     assert measure(tmp_path, rounds=1) == (first, ["FleetFed: already measured"])
@@ -70,6 +73,7 @@ def test_a_row_is_reused_only_for_the_same_data_seed_and_settings(tmp_path: Path
     assert measure(tmp_path, rounds=1)[0] == first
 
 
+@pytest.mark.long
 def test_later_rounds_follow_with_their_own_settings_and_leave_no_checkpoint(tmp_path: Path) -> None:
     table = replace(TABLE, later_settings={"rounds": 1, "epochs": 3})
     (row,) = measure(tmp_path, table, time_budget_factor=0)[0].values()

@@ -73,6 +73,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return numbers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_appending_in_any_pieces_equals_reading_it_all_cell_by_cell(config, form, pack, monkeypatch) -> None:
@@ -98,6 +99,7 @@ def test_only_new_lines_are_parsed_also_below_a_second_header(config, parsed) ->
     assert (read(config)[0]["flow"][-1], parsed) == ((START + 1000, 7), [1003])
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     "text",
     [
@@ -161,6 +163,7 @@ def test_json_text_that_is_not_unicode_costs_nothing(config) -> None:
     assert len(read(config)[0]["flow"]) == len(read(config)[0]["flow"]) == 9
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(("separator", "cell"), [(";", "1,019"), (";", "1.019"), (",", '"1,019"')])
 def test_earlier_whole_numbers_count_when_a_log_passes_999(config, separator: str, cell: str) -> None:
     config = replace(config, sensors=SensorConfig(channels={"flow": ChannelSource(scale=1 / 128)}))
@@ -187,6 +190,7 @@ def test_channel_that_begins_with_text_shows_its_decimal_mark_later(config) -> N
     assert [value for _, value in read(config)[0].get("flow", ())] == pytest.approx([1.019, 0.987])
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize("value", ["1,019", "1,019.5", "21,5"])
 def test_an_unquoted_comma_does_not_shift_a_row_into_its_empty_last_column(config: DataConfig, value: str) -> None:
     append(config.path, (HEADER + lines(0, 200)).replace(";", ",").encode())
