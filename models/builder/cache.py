@@ -36,8 +36,9 @@ _TOOLCHAIN_LIBRARIES: Final = (
     "numpy",
 )
 _PACKAGE: Final = Path(__file__).parents[2]
-_IMPORT: Final = re.compile(r"^ *from fleetfed\.((?:models|shared\.model)\b[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
-"""Matches an import of code that shapes a model file. The other packages only add messages, limits and logs."""
+_HASHED: Final = ("models/", "shared/model/", "shared/schema.py", "shared/wire/codec.py", "shared/wire/metric.py")
+"""The code that shapes a model file and its card. The version of FleetFed stands for the rest."""
+_IMPORT: Final = re.compile(r"^ *from fleetfed\.([\w.]+) import (\([^)]*\)|.*)", re.MULTILINE)
 
 
 def directory() -> Path | None:
@@ -86,7 +87,7 @@ def code_hash(*modules: str) -> bytes:
     pending = [_PACKAGE / "models" / "builder" / f"{module}.py" for module in modules]
     while pending:
         path = pending.pop()
-        if path in sources or not path.is_file():
+        if path in sources or not path.relative_to(_PACKAGE).as_posix().startswith(_HASHED) or not path.is_file():
             continue
         sources[path] = path.read_text(encoding="utf-8")
         for module, names in _IMPORT.findall(sources[path]):

@@ -92,13 +92,15 @@ def test_saved_model_is_built_again_if_it_or_the_settings_of_keras_have_changed(
         ("models/builder/rules/windows.py", True),
         ("models/assembly/flatfile.py", True),
         ("shared/model/table.py", True),
+        ("shared/wire/codec.py", True),
+        ("shared/wire/messages.py", False),
         ("models/builder/torch_module.py", False),
         ("models/assembly/blends.py", False),
         ("shared/model/mistakes.py", False),
     ],
 )
 def test_conversions_hash_changes_only_with_the_code_that_it_imports(tmp_path, monkeypatch, changed, is_imported):
-    for package in ("models/builder", "models/assembly", "shared/model"):
+    for package in ("models/builder", "models/assembly", "shared"):
         shutil.copytree(cache._PACKAGE / package, tmp_path / package, ignore=shutil.ignore_patterns("*.pyc"))
     original = cache.code_hash("convert")
     monkeypatch.setattr(cache, "_PACKAGE", tmp_path)
