@@ -199,10 +199,7 @@ def test_rollback_still_holds_releases_until_the_model_is_rolled_back(directory,
         assert resume(fleet, facts)["rollback_hold"]
         assert [row["contributors"] for row in fleet.train(2)] == [5, 5]
         listed = fleet.ask("release list")
-        assert ([row["version"] for row in listed["releases"] if row["state"] == "active"], listed["rejected"]) == (
-            [2],
-            [],
-        )
+        assert [[row["version"], row["state"]] for row in listed["releases"]] == facts["releases"]
         assert listed["rollback_hold"]
         assert write_releases.released_versions(directory) == facts["versions"]
         restored = fleet.ask("model rollback 2")["version"]
@@ -233,7 +230,7 @@ def test_detector_learns_from_its_stored_boxes_and_applications_get_the_result(d
         before = fleet.finished_rounds(2)[1]
         rows = fleet.train(2)
         assert [row["contributors"] for row in rows] == [5, 5]
-        assert rows[-1]["metrics"]["train_loss"] < before["metrics"]["train_loss"]
+        assert rows[-1]["train_loss"] < before["train_loss"]
         fleet.release(rows[-1]["version"], write_releases.STATES)
     assert application(state).classes == object_detectors.NAMES
     assert application(state).path.read_bytes() != stored

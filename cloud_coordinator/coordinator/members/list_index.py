@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from fleetfed.shared.clock import Milliseconds
+from fleetfed.shared.version import is_unsupported
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import MemberState
 
@@ -24,7 +25,9 @@ class ReleaseReport(NamedTuple):
     @classmethod
     def of(cls, device: DeviceSummary) -> ReleaseReport:
         """Return a device's report."""
-        return cls(device.state, device.release, device.held_back)
+        # An unsupported device is not ready for rounds, but it receives and checks releases.
+        checks_releases = device.state is MemberState.NOT_READY and is_unsupported(device.software)
+        return cls(MemberState.READY if checks_releases else device.state, device.release, device.held_back)
 
 
 class ListIndex:

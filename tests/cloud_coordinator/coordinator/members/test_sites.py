@@ -254,6 +254,14 @@ async def test_nested_gateway_that_is_too_old_is_named_with_the_field(tree: Site
 
 
 @pytest.mark.long
+async def test_plan_leaves_out_the_site_of_an_unsupported_gateway_that_its_parent_admits(tree: SiteTree) -> None:
+    await tree.announce("ward", MemberState.READY, software="fleetfed-gateway 0.4.0")
+    listed = (DeviceSummary(id=f"{site}-0", site=site, state=READY) for site in ("south", "ward"))
+    await tree.list_devices("north", *listed)
+    await tree.world.ask("round.start", rounds=1)
+    assert tree.world.quarantined() == {"ward-0"}
+
+
 async def test_no_warning_blames_the_deadline_for_a_site_that_is_down(tree: SiteTree) -> None:
     async def deadline_warnings() -> list[str]:
         return [text for text in (await tree.world.ask("round.status")).result["warnings"] if "--deadline" in text]

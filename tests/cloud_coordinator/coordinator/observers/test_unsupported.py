@@ -56,3 +56,10 @@ async def test_unsupported_devices_never_displace_a_quarantined_one_from_the_pla
     await world.ask(Command.FLEET_QUARANTINE, id="b", reason="smoke")
     await world.ask(Command.ROUND_START, rounds=1)
     assert ("b" in world.quarantined(), len(world.quarantined())) == (True, limits.MAX_QUARANTINED_DEVICES)
+
+
+async def test_report_of_an_unsupported_device_counts_for_a_release(world, north):
+    reports = {"release": 1, "held_back": "model_worse", "software": "fleetfed-device 0.4.0"}
+    await join_south(world, problems={"x": "too_old"}, **reports)
+    (row,) = (await world.ask(Command.RELEASE_LIST)).result["releases"]
+    assert (row["devices"], row["held_back"]) == (4, {"model_worse": 1})
