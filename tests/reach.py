@@ -63,9 +63,11 @@ _BUILDER: Final = (
     "models/loader.py",
     "cli/model.py",
     "sdk/comparison/compare.py",
+    "sdk/models.py",
     "sdk/prepare.py",
     "sdk/run.py",
     "sdk/simulation/rounds.py",
+    "sdk/standardize.py",
     "shared/data/keras_data.py",
 )
 _PYTORCH: Final = (
@@ -87,6 +89,8 @@ _JOINING: Final = (
     "cli/enroller.py",
     "cloud_coordinator/authority/enrollment/*",
     "device/enrollment/*",
+    "shared/system/health.py",
+    "shared/system/systemd.py",
     "shared/version.py",
 )
 _IMAGES: Final = ("Dockerfile", ".dockerignore", "LICENSE", "tests/containers/*")
@@ -136,7 +140,7 @@ REACH: Final = {
     "test-ansible": _HOSTS,
     "test-packages": _HOSTS,
     "test-acceptance": _HOSTS,
-    "test-converters": (*_ANY_SUITE, *_IMPORTER),
+    "test-converters": (*_ANY_SUITE, *_IMPORTER, "tests/converters/*"),
 }
 """The paths that each suite is run for, in addition to its `TESTS`. A ``*`` also matches slashes."""
 

@@ -45,6 +45,8 @@ LANES: Final = (
 
 The acceptance and package tests share a container network, so they must stay in one lane.
 """
+_WRITER_BY_READER: Final = {"test-rest": "test-fresh", "test-tflite-runtime": "test-builder"}
+"""These suites read the files that another one writes, so they are repeated with it."""
 
 
 @dataclass
@@ -125,8 +127,8 @@ def _reason(skip: ElementTree.Element) -> str:
     return found[1] if found else skip.get("message", "")
 
 
-def _select(arguments: list[str], suites: list[str]) -> tuple[list[str], set[str]]:
-    """Return the suites to run now, and those that must have passed."""
+def _select(arguments: list[str], suites: list[str]) -> tuple[list[str], set[str], str]:
+    """Return the suites to run now, those that must have passed, and the commit of ``--since``."""
     parser = argparse.ArgumentParser(prog="make test-all")
     parser.add_argument("suites", nargs="*")
     parser.add_argument("--since", metavar="COMMIT")
@@ -138,7 +140,7 @@ def _select(arguments: list[str], suites: list[str]) -> tuple[list[str], set[str
     except ValueError as error:
         sys.exit(f"cannot record which files the suites run on: {error}. Run `make test-all` in a git clone")
     if options.since is None:
-        return options.suites or suites, set(suites)
+        return options.suites or suites, set(suites), ""
     try:
         required = reached_suites(changed_paths(ROOT, options.since, tree))
     except ValueError as error:
@@ -147,8 +149,10 @@ def _select(arguments: list[str], suites: list[str]) -> tuple[list[str], set[str
     # A failure stays in the table until its suite passes, whatever has changed since.
     required |= {result.suite for result in results if result.tree and not result.is_good}
     passed = {result.suite for result in results if result.is_good and result.holds_for(tree)}
-    wanted = options.suites or [suite for suite in suites if suite in required - passed]
-    return wanted, required | set(wanted)
+    due = required - passed
+    due |= {reader for reader, writer in _WRITER_BY_READER.items() if writer in due}
+    wanted = options.suites or [suite for suite in suites if suite in due]
+    return wanted, required | set(wanted), options.since
 
 
 def _table(suites: list[str], required: set[str]) -> tuple[list[str], bool]:
@@ -168,10 +172,13 @@ def _table(suites: list[str], required: set[str]) -> tuple[list[str], bool]:
 
 def main(arguments: list[str]) -> int:
     suites = [suite for lane in LANES for suite in lane]
-    wanted, required = _select(arguments, suites)
+    wanted, required, since = _select(arguments, suites)
     LOGS.mkdir(parents=True, exist_ok=True)
+    LOGS.with_suffix(".txt").unlink(missing_ok=True)
+    # A suite counts as failed until it ends, so that an interrupted run hides nothing.
+    tree = snapshot(ROOT)
     for suite in wanted:
-        (LOGS / f"{suite}.json").unlink(missing_ok=True)
+        Result(suite, "unfinished", 0.0, tree).save()
 
     def run_lane(lane: tuple[str, ...]) -> None:
         for suite in lane:
@@ -187,6 +194,7 @@ def main(arguments: list[str]) -> int:
     table = [
         f"Python {platform.python_version()}, {os.cpu_count()} cores ({platform.machine()})",
         *rows,
+        *([f"Only the changes since {since} are covered."] if since else []),
         f"{verdict}. The latest run had {len(wanted)} suites, and took {minutes:.0f} minutes.",
     ]
     text = "\n".join(table) + "\n"

@@ -20,6 +20,11 @@ _MODULE: Final = re.compile(rf"\b({'|'.join(_DIRECTORY_BY_PACKAGE)})\b((?:\.\w+)
 """Matches a module in an import, and also in a string, because tests start programs and plug-ins by their names."""
 _SIBLING: Final = re.compile(r'"\.([\w.]+):\w+"')
 """Matches the module of a command that is loaded on demand, as in ``".demo:demo"``."""
+_LOADED_BY: Final = {
+    "tests/sdk/test_exports.py": "sdk/exports.py",
+    "cloud_coordinator/coordinator/storage/migration.py": "cloud_coordinator/coordinator/storage/migrations/**/*.py",
+}
+"""The modules that a file loads without naming them: the package ``fleetfed`` itself, and Alembic's scripts."""
 
 
 @cache
@@ -35,13 +40,21 @@ def _named_modules(path: str) -> frozenset[str]:
         module = Path(_DIRECTORY_BY_PACKAGE[package], *dotted.split("."))
         modules |= {module, *module.parents, *(module / name for name in re.findall(r"\w+", names))}
     files = (file for module in modules for file in (f"{module}.py", f"{module}/__init__.py", f"{module}/__main__.py"))
-    return frozenset(file for file in files if (ROOT / file).is_file())
+    loaded = (str(file.relative_to(ROOT)) for file in ROOT.glob(_LOADED_BY[path])) if path in _LOADED_BY else ()
+    return frozenset(file for file in (*files, *loaded) if (ROOT / file).is_file())
 
 
 def tests_marked(marker: str, *patterns: str) -> set[str]:
     """Return the test modules that match one of these glob patterns, and use a marker. An empty marker matches all."""
     paths = {str(path.relative_to(ROOT)) for pattern in patterns for path in ROOT.glob(pattern)}
-    return {path for path in paths if not marker or re.search(rf"\bmark\.{marker}\b", _text(path))}
+    return {path for path in paths if not marker or _uses(marker, path)}
+
+
+def _uses(marker: str, test: str) -> bool:
+    """Return whether a module names a marker, or takes it from a helper, as in ``pytestmark = MARKS``."""
+    shares_marks = re.search(r"^pytestmark = .*\bMARKS\b", _text(test), re.MULTILINE)
+    files = imported_by([test], within=("tests/support/",)) if shares_marks else [test]
+    return any(re.search(rf"\bmark\.{marker}\b", _text(file)) for file in files)
 
 
 def imported_by(tests: Iterable[str], *, within: tuple[str, ...]) -> set[str]:

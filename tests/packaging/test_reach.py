@@ -42,9 +42,10 @@ def test_table_knows_every_tracked_path_and_no_other():
 @pytest.mark.long
 def test_every_product_file_reaches_a_suite_whose_tests_import_it(product):
     tests = {suite: reach.tests_of(suite) for suite in TESTS}
-    tests["test-rest"] = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")}.difference(
-        *(tests[suite] for suite in HOSTS | CONTAINERS | {"test-arm", "test-torch", "test-converters"})
-    )
+    modules = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")}
+    # A module with `pytestmark` may have no default test at all.
+    heavy = {test for files in tests.values() for test in files if "\npytestmark" in (ROOT / test).read_text()}
+    tests["test-rest"] = modules - heavy
     imported = {suite: imported_by(files, within=("tests/", *PRODUCT_DIRECTORIES)) for suite, files in tests.items()}
     assert not [path for path in product if not any(path in imported.get(suite, ()) for suite in suites_of(path))]
 
@@ -68,6 +69,15 @@ def test_suite_is_reached_by_its_tests_and_by_the_modules_that_they_are_named_af
 
 
 @pytest.mark.long_cases
+def test_every_test_module_that_imports_tensorflow_reaches_the_builders_suite():
+    statement = re.compile(
+        r"^ *(?:import|from) (?:tensorflow|keras)\b|importorskip\(.(?:tensorflow|keras)", re.MULTILINE
+    )
+    paths = [path for path in ROOT.glob("tests/models/**/test_*.py") if statement.search(path.read_text())]
+    assert paths
+    assert not [path for path in paths if "test-builder" not in suites_of(str(path.relative_to(ROOT)))]
+
+
 @pytest.mark.parametrize("suite", TESTS)
 def test_table_has_the_test_modules_that_the_makefile_names(suite):
     (recipe,) = re.findall(rf"^{suite}: (?!export).*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
@@ -86,6 +96,8 @@ def test_table_has_the_test_modules_that_the_makefile_names(suite):
         ("cli/join/command.py", HOSTS | CONTAINERS, BUILDER),
         ("ansible/galaxy.yml", HOSTS, BUILDER | CONTAINERS),
         ("tests/support/fleetfed_testing/keras_models.py", BUILDER, HOSTS),
+        ("tests/support/fleetfed_testing/operator_cases.py", BUILDER, HOSTS),
+        ("tests/models/builder/rules/test_windows.py", BUILDER, HOSTS),
         ("docs/how-to/convert.md", {"docs", "test-converters"}, BUILDER | HOSTS),
         ("docs/tutorials/raspberry-pi.md", {"test-acceptance"}, BUILDER | {"test-ansible"}),
         ("docs/concepts/decisions.md", {"docs"}, set(TESTS)),

@@ -90,7 +90,7 @@ def commit(repository):
 def table_of(repository):
     """Return each suite's cells from its minutes on, and the verdict."""
     *rows, last = (repository / "runs" / "test-all.txt").read_text().splitlines()[2:]
-    return {row.split()[0]: row.split()[4:] for row in rows}, last.partition(".")[0]
+    return {row.split()[0]: row.split()[4:] for row in rows if not row.startswith("Only")}, last.partition(".")[0]
 
 
 @pytest.mark.long
@@ -137,6 +137,20 @@ def test_failed_suite_is_repeated_even_if_no_change_reaches_it(repository):
     (repository / "runs" / "ready").touch()
     assert suites_run_by("--since=HEAD") == {"test-arm"}
     assert table_of(repository)[1] == "PASSED"
+
+
+@pytest.mark.needs("make")
+def test_interrupted_suite_is_repeated_with_the_one_that_reads_its_files(repository, monkeypatch):
+    def interrupt(suite):
+        raise KeyboardInterrupt
+
+    suites_run_by("test-tflite-runtime")
+    with monkeypatch.context() as patch:
+        patch.setattr(run_all, "run", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            run_all.main(["test-builder"])
+    assert not (repository / "runs" / "test-all.txt").exists()
+    assert suites_run_by("--since=HEAD") == {"test-builder", "test-tflite-runtime"}
 
 
 @pytest.mark.long
