@@ -230,7 +230,7 @@ def test_detector_learns_from_its_stored_boxes_and_applications_get_the_result(d
         before = fleet.finished_rounds(2)[1]
         rows = fleet.train(2)
         assert [row["contributors"] for row in rows] == [5, 5]
-        assert rows[-1]["train_loss"] < before["train_loss"]
+        assert rows[-1]["holdout_loss"] < before["holdout_loss"]
         fleet.release(rows[-1]["version"], write_releases.STATES)
     assert application(state).classes == object_detectors.NAMES
     assert application(state).path.read_bytes() != stored
