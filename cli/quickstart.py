@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from fleetfed.cli.options import directory_option
 from fleetfed.shared.system.output import command_name
 
 _DEFAULT_DIRECTORY: Final = Path("fleet")
+_RESUME_OPTIONS: Final = ("rounds", "keep", "allow_low_score", "as_json")
 
 
 @click.command(
@@ -75,7 +77,7 @@ def quickstart(
     if bool(model) != bool(data):
         raise click.UsageError("specify both MODEL and DATA to create a fleet, or omit both to resume the one in --dir")
     if not model:
-        return _resume(directory, options["rounds"], keep=options["keep"], as_json=options["as_json"])
+        return _resume(directory, **{name: options[name] for name in _RESUME_OPTIONS})
     if directory.exists() and any(directory.iterdir()) and not FleetDirectory(directory).unfinished:
         raise click.UsageError(
             f"{directory} already exists. Choose a different --dir, or omit MODEL and DATA to resume that fleet."
@@ -98,12 +100,13 @@ def quickstart(
     )
 
 
-def _resume(directory: Path, rounds: int, *, keep: bool, as_json: bool) -> int:
+def _resume(directory: Path, rounds: int, *, keep: bool, allow_low_score: bool, as_json: bool) -> int:
     from fleetfed.sdk.local.resume import resume_run
 
     context = click.get_current_context()
     for option in context.command.params:
         is_explicit = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
-        if is_explicit and option.name not in ("directory", "rounds", "keep", "as_json"):
+        if is_explicit and option.name not in ("directory", *_RESUME_OPTIONS):
             raise click.UsageError(f"{option.opts[0]} applies only to a new fleet. Omit it, or specify MODEL and DATA.")
-    return local_fleet.run(lambda screen: resume_run(directory, rounds, screen, keep=keep), directory, as_json=as_json)
+    resume = partial(resume_run, directory, rounds, keep=keep, allow_low_score=allow_low_score)
+    return local_fleet.run(resume, directory, as_json=as_json)

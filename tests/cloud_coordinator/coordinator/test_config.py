@@ -42,6 +42,8 @@ def test_the_documented_example_loads(tmp_path: Path) -> None:
         ("[rounds]\nexpires = 5.0\ndeadline = 6.0\n", "must be later than `deadline`"),
         ("[rounds]\ndeadline = 6.0\ntraining.seconds = 5.5\n", "Raise `deadline` to 6.6 or more"),
         ("[rounds]\nquorum_minimum = 20\nselection.cohort_cap = 10\n", "exceeds cohort_cap"),
+        ("[rounds]\nallow_low_score = true\n", "`allow_low_score`"),
+        ("[tasks.camera.rounds]\nallow_low_score = true\n", "`allow_low_score`"),
         ("[patch]\nbits = 12\n", "`bits` must be 0, 16 or between 2 and 8"),
         ("[storage]\nkeep_versions = 1\n", "not between 2 and"),
         ("[rounds.training]\nepoch = 2\n", "did you mean 'epochs'"),

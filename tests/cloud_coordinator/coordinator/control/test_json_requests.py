@@ -99,6 +99,7 @@ async def test_a_malformed_request_is_counted_and_told_what_is_expected(world: W
         {"rounds": "9"},
         {"rounds": 9, "command": "round.pause"},
         {"deadline": 9},
+        {"allow_low_score": True},
         {"command": "round.abort"},
         {"command": []},
     ]

@@ -251,3 +251,12 @@ async def test_long_deadline_needs_no_other_setting(world: World) -> None:
     await world.ask(Command.ROUND_START, deadline=3 * 86_400)
     plan = world.plan()[0]
     assert (plan.deadline - plan.opened, plan.expires - plan.deadline) == (3 * 86_400_000, 300_000)
+
+
+@pytest.mark.long
+async def test_low_score_is_allowed_until_the_next_start(world: World) -> None:
+    assert not (await world.ask(Command.ROUND_START, allow_low_score=True)).error
+    await world.restart()
+    assert world.coordinator.machine.run.config.allow_low_score
+    assert not (await world.ask(Command.ROUND_START)).error
+    assert not world.coordinator.machine.run.config.allow_low_score
