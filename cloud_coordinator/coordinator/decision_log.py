@@ -63,9 +63,7 @@ class DecisionLog:
         """
         holds = dict(self.current.holds)
         if self.pending_holds(task) is None:
-            holds[task or DEFAULT_TASK_NAME] = Holds(
-                held=log.held, rolled_back=log.rolled_back, restarted=log.restarted
-            )
+            holds[task or DEFAULT_TASK_NAME] = log.holds
         added = added_tasks(self.store)
         names = self._names(added)
         devices = self.quarantine.devices
@@ -111,14 +109,9 @@ class DecisionLog:
         quarantined = [*dict.fromkeys([*withdrawn, *own.quarantined, *other.quarantined])]
         tasks = [*dict.fromkeys([*self.configured_tasks, *own.added_tasks, *other.added_tasks])]
         added = {*tasks[: limits.MAX_NAMED_TASKS_PER_FLEET]} & {*own.added_tasks, *other.added_tasks}
-        holds = {}
-        for name in self._names(added):
-            ours, theirs = own.holds.get(name, Holds()), other.holds.get(name, Holds())
-            holds[name] = Holds(
-                held=ours.held or theirs.held,
-                rolled_back=max(ours.rolled_back, theirs.rolled_back),
-                restarted=max(ours.restarted, theirs.restarted),
-            )
+        holds = {
+            name: own.holds.get(name, Holds()).merge(other.holds.get(name, Holds())) for name in self._names(added)
+        }
         return replace(
             other,
             changes=tuple(sorted({*own.changes, *other.changes})),

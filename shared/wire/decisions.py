@@ -7,10 +7,15 @@ from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Count, Id, Millis
+from fleetfed.shared.wire.lineage import Lineage
 
 MAX_LISTED_CHANGES: Final = 64
+MAX_WRONG_UNIT_REPORTERS: Final = 32
 
+Reporters = Annotated[dict[Id, Id], Length(0, MAX_WRONG_UNIT_REPORTERS)]
+"""The site of each device whose report of a wrong unit makes releases wait."""
 _Devices = Annotated[tuple[Id, ...], Length(0, limits.MAX_QUARANTINED_DEVICES)]
 
 
@@ -20,13 +25,27 @@ class Holds:
 
     Attributes:
         held: whether `fleetfed release hold` is on.
-        rolled_back: the version whose rollback holds releases, or 0.
+        rolled_back: the withdrawn version that training continues from, or 0. It follows from ``lineage``.
         restarted: the last version that an operator chose to train from. Its descendants need a comparison.
+        lineage: the ancestry of the versions.
+        wrong_unit: see `Reporters`.
     """
 
     held: bool = False
     rolled_back: Count = 0
     restarted: Count = 0
+    lineage: Lineage = field(default=Lineage(), metadata=SPARSE)
+    wrong_unit: Reporters = field(default_factory=dict, metadata=SPARSE)
+
+    def merge(self, other: Holds) -> Holds:
+        """Return every hold of both."""
+        return Holds(
+            held=self.held or other.held,
+            rolled_back=max(self.rolled_back, other.rolled_back),
+            restarted=max(self.restarted, other.restarted),
+            lineage=self.lineage.merge(other.lineage),
+            wrong_unit=self.wrong_unit or other.wrong_unit,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

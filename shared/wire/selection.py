@@ -171,7 +171,7 @@ def is_for(release: Release, device: str, *, site: str, labels: Mapping[str, str
     return (
         (not release.sites or site in release.sites)
         and release.labels.items() <= labels.items()
-        and is_selected(Digest(release.sha256), device, release.fraction)
+        and is_selected(Digest(release.sample or release.sha256), device, release.fraction)
     )
 
 

@@ -19,7 +19,6 @@ from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.sites import SiteTable
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
@@ -28,7 +27,6 @@ from fleetfed.shared.errors import AbortCause, ConfigError, RemoteProtocolError,
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.version import VERSION, version_of
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.messages import Release
 
 _log = logging.getLogger(__name__)
 
@@ -50,12 +48,11 @@ class ReleaseRollback:
 
     async def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
         """Return the function that withdraws the latest release."""
-        change_releases = self.releases.roll_back(command)
-        rolled_back = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, "", self.context.clock())
-        restored = None if rolled_back is None else rolled_back.active
-        if restored is None or not self._would_be_missed(self.registry.releases.named[0].version):
+        change_releases = await self.releases.roll_back(command)
+        log = self.registry.releases
+        if log.rollback_target is None or not self._would_be_missed(log.named[0].version):
             return change_releases
-        return await self._with_model(restored.release.version, lambda: self.releases.roll_back(command))
+        return await self._with_model(log.rollback_target.version, change_releases)
 
     async def promote(self, command: commands.PromoteRelease) -> Callable[[], ReleaseList]:
         """Return the function that releases a version. An older version for all devices is a rollback too."""
@@ -63,16 +60,14 @@ class ReleaseRollback:
         is_for_all = command.percent >= 100 and not command.labels and not command.site
         version, named = command.version or 0, self.registry.releases.named
         if is_for_all and named and 0 < version < named[0].version and self._would_be_missed(version):
-            return await self._with_model(version, lambda: change_releases)
+            return await self._with_model(version, change_releases)
         return change_releases
 
-    async def _with_model(
-        self, version: int, prepare_releases: Callable[[], Callable[[], ReleaseList]]
-    ) -> Callable[[], ReleaseList]:
+    async def _with_model(self, version: int, change_releases: Callable[[], ReleaseList]) -> Callable[[], ReleaseList]:
         """Also restore the model. If that is impossible, the releases change all the same."""
         named = self.registry.releases.named
         await self.executor.background.idle()
-        self._check_unchanged(named, "Nothing was rolled back")
+        self.releases.check_unchanged(named, "Nothing was rolled back")
         self._stop_rounds()
         try:
             roll_back_model = await self.models.roll_back(commands.RollBackModel(version=version))
@@ -86,8 +81,7 @@ class ReleaseRollback:
                 "Members that are too old for the latest model miss this rollback until you upgrade them. Training is "
                 f"paused, but cannot return to version {version}: {error}"
             )
-        self._check_unchanged(named, "Nothing was rolled back, and training is paused")
-        change_releases = prepare_releases()
+        self.releases.check_unchanged(named, "Nothing was rolled back, and training is paused")
 
         def apply() -> ReleaseList:
             change_releases()
@@ -97,15 +91,6 @@ class ReleaseRollback:
             return replace(self.releases.rows(), note=note)
 
         return apply
-
-    def _check_unchanged(self, named: tuple[Release, ...], outcome: str) -> None:
-        """Reject the command if a round or a trial period has changed the releases, since it could hit another one."""
-        if self.registry.releases.named != named:
-            raise CommandError(
-                "releases_changed",
-                f"the releases changed while the command waited. {outcome}. See "
-                f"`{self.registry.command('release list')}`, and promote the version that applications should use.",
-            )
 
     def _would_be_missed(self, version: int) -> bool:
         """Return whether a member may be able to use a version, but cannot follow the latest model."""

@@ -155,6 +155,10 @@ class SiteTable:
         self._is_saved = True
         self._saved_at = now
 
+    def is_removed(self, site: str) -> bool:
+        """Return whether a site's gateway is revoked, or the authority's list no longer has the site."""
+        return site not in self._places() and (site in self._records or self._listed.current.version > 0)
+
     def without_foreign_devices(self, gateway: str, device_list: DeviceList) -> DeviceList:
         """Return a direct gateway's list without the devices of sites that are placed elsewhere."""
         places = self._places()

@@ -46,7 +46,7 @@ class LimitObserver(Observer):
             limits.append(Limit.QUARANTINE)
         for warning in sorted(set(limit_warnings([*self._earlier_limits(), limits])) - set(self.warnings())):
             _log.warning("round %d: %s", result.record.number, warning)
-        if self.gate.rejection_warning():
+        if self.gate.needs_attention:
             limits.append(Limit.RELEASE)
         return Findings(report={"limits": [limit.value for limit in limits]} if limits else {})
 

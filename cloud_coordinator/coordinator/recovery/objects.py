@@ -42,9 +42,10 @@ def repair(registry: ModelRegistry) -> None:
     """Delete corrupt objects, and rebuild those that the latest version needs; call it before anything is published.
 
     An old version whose file is corrupt is no longer kept. A corrupt optimizer state starts again from zero.
+    A release that cannot be rebuilt is no longer offered, and the status says so.
 
     Raises:
-        CorruptStateError: The latest model, or a release, cannot be rebuilt.
+        CorruptStateError: The latest model cannot be rebuilt.
     """
     store = registry.context.store
     blobs = registry.context.blobs
@@ -79,16 +80,12 @@ def repair(registry: ModelRegistry) -> None:
 def _publish_full_file(registry: ModelRegistry) -> None:
     """Compress the latest version and the releases again. A patch cannot be made again, so the manifest omits it."""
     store = registry.context.store
-    blobs = registry.context.blobs
     versions = registry.versions
     for release in registry.releases.named:
         if record := store.version(release.version):
             with suppress(ConfigError):
                 versions.release_of(record)
     full_release = versions.release_of(versions.recent[0])
-    for ref in (ref for release in registry.releases.named for ref in (release.card, release.file)):
-        if not blobs.has(ref.digest):
-            raise CorruptStateError("a released model cannot be rebuilt", blobs.path(ref.digest))
     versions.recent[0] = replace(versions.recent[0], full_ref=full_release.file, card_ref=full_release.card)
     store.update_version(versions.recent[0])
     registry.store_manifest(registry.context.clock())

@@ -4,7 +4,10 @@ const releaseIn = (state) => shown.releases.releases?.find((release) => release.
 
 function drawReleases() {
   const { releases, held, every, rejected, rollback_hold: rollbackHold } = shown.releases;
-  const [current, canary, before] = ["active", "canary", "replaced"].map(releaseIn);
+  const waits = Object.values(shown.releases.waits ?? {}).map((wait) => `${wait[0].toUpperCase()}${wait.slice(1)}.`);
+  const [current, canary] = ["active", "canary"].map(releaseIn);
+  const older = releases?.filter(({ state, version }) => state === "replaced" && version < current?.version);
+  const before = older?.sort((a, b) => b.version - a.version)[0];
   const section = byId("releases");
   section.hidden = !releases;
   if (section.hidden) return;
@@ -15,7 +18,8 @@ function drawReleases() {
     canary && gateResult(canary),
     rejected?.length && `Version ${rejected[0].version} was rejected, because ${rejected[0].reason}.`,
     rollbackHold && "Automatic releases are held after a rollback.",
-    held ? "Automatic releases are on hold." : !rollbackHold && releaseSchedule(every),
+    held ? "Automatic releases are on hold." : !rollbackHold && !waits.length && releaseSchedule(every),
+    ...waits,
   ].filter(Boolean).join(" ");
   fill(byId("rollouts"), [current, canary].filter((release) => release?.rollout).map(rolloutItem));
   const previous = canary ? current : before;

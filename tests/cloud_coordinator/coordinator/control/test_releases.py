@@ -32,12 +32,13 @@ async def test_operator_can_promote_roll_back_and_hold_releases(tmp_path: Path) 
     await world.ask(Command.RELEASE_PROMOTE)
     assert named(world) == [3]
     result = (await world.ask(Command.RELEASE_ROLLBACK, reason="doors jam")).result
-    assert named(world) == [4]
+    assert named(world) == [1]
     assert [(row["version"], row["state"]) for row in result["releases"]] == [
         (3, "withdrawn"),
-        (4, "active"),
-        (1, "replaced"),
+        (4, "withdrawn"),
+        (1, "active"),
     ]
+    await world.ask(Command.RELEASE_PROMOTE, version=4)
     assert (await world.ask(Command.RELEASE_HOLD)).result["held"]
     judged_by(world, ScriptedEvaluator(0.99))
     await rounds(world, north, 1)

@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from fleetfed.cloud_coordinator.coordinator.monitoring import add_metrics
 from fleetfed.shared.control.cohorts import describe_shortage
-from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.monitoring.catalog import MetricSource
+from fleetfed.shared.monitoring.samples import Samples
+from fleetfed.shared.wire.messages import Command, MemberState
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.release.test_forgetting import TRAINED, compare, release
 from tests.cloud_coordinator.coordinator.release.test_log import warnings as warnings_of
@@ -35,8 +38,9 @@ async def report(fleet: Fleet, *problems: str, healthy: int = 0) -> None:
     """List further devices at the site: one with each of the problems, and some without any."""
     (site,) = fleet.sites
     training = site.devices
-    stopped = {f"x{number}": problem for number, problem in enumerate(problems)}
-    site.devices = [*training, *stopped, *(f"y{number}" for number in range(healthy))]
+    named_problems = {f"x{number}": problem for number, problem in enumerate(problems)}
+    stopped = {name: problem for name, problem in named_problems.items() if problem}
+    site.devices = [*training, *named_problems, *(f"y{number}" for number in range(healthy))]
     await fleet.world.hear(site.name, Verb.DEVICES, site.listed(now=fleet.world.clock.now, problems=stopped))
     site.devices = training
 
@@ -58,9 +62,40 @@ async def test_releases_wait_while_two_devices_and_a_tenth_report_a_wrong_unit(f
     warnings = await fleet.warnings()
     assert ("releases wait, because several devices report a wrong unit" in warnings) == waits
     assert f"seems to have a wrong unit or column order ({UNIT}): x0" in warnings
-    await report(fleet)
+    await report(fleet, *[""] * len(problems))
     assert await releases_advance(fleet)
     assert await fleet.warnings() == ""
+
+
+async def fall_silent(fleet: Fleet) -> None:
+    """Two devices report a wrong unit, and then lose their link, which erases their problem."""
+    await report(fleet, UNIT, UNIT)
+    await fleet.world.pass_time(1)
+    (site,) = fleet.sites
+    known = fleet.world.coordinator.fleet
+    listed = known.lists[site.name]
+    devices = (replace(each, state=MemberState.LOST, problem="") if each.problem else each for each in listed.devices)
+    known.update_devices(site.name, replace(listed, devices=tuple(devices)))
+
+
+async def test_wait_outlasts_the_reporters_connections_and_a_restart(fleet: Fleet) -> None:
+    await fall_silent(fleet)
+    assert not await releases_advance(fleet)
+    await fleet.world.restart()
+    await fleet.world.join(*fleet.sites)
+    assert not await releases_advance(fleet)
+    assert fleet.world.coordinator.shared.decisions.current.holds["default"].wrong_unit.keys() == {"x0", "x1"}
+    samples = Samples(MetricSource.COORDINATOR)
+    add_metrics(samples, fleet.world.coordinator)
+    assert [samples.value("fleetfed_release_waiting", cause) for cause in ("wrong_unit", "hold")] == [1, 0]
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+async def test_one_command_ends_the_wait(fleet: Fleet, is_silent: bool) -> None:
+    await (fall_silent(fleet) if is_silent else report(fleet, UNIT, UNIT))
+    await fleet.world.pass_time(1)
+    assert not (await fleet.world.ask(Command.RELEASE_HOLD, held=0)).result.get("waits")
+    assert await releases_advance(fleet)
 
 
 async def test_other_problems_do_not_hide_a_wrong_unit_but_a_quarantine_does(fleet: Fleet) -> None:

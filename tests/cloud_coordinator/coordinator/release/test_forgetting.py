@@ -112,11 +112,12 @@ async def test_a_tie_of_another_model_is_released(fleet: Fleet, card: ModelCard)
 
 
 @pytest.mark.long
-async def test_an_uncompared_candidate_needs_no_gain(fleet: Fleet) -> None:
+async def test_an_uncompared_candidate_waits_for_a_promotion(fleet: Fleet) -> None:
     fleet.sites[0].compares = False
     await release(fleet, TRAINED)
     await fleet.rounds(3, comparison=None)
-    assert named(fleet.world) == [4]
+    assert named(fleet.world) == [2]
+    assert list((await fleet.world.ask(Command.RELEASE_LIST)).result["waits"]) == ["promotion"]
 
 
 class TyingEvaluator(Evaluator):

@@ -1,0 +1,148 @@
+"""Covers the candidates that the gate does not decide at once: a run's last version, and those that need an operator."""
+
+from dataclasses import replace
+
+import pytest
+from fleetfed_testing.small_models import write_model
+
+from fleetfed.cloud_coordinator.coordinator.release import advice
+from fleetfed.shared.aggregate.meta import Comparison
+from fleetfed.shared.control.states import State
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire.messages import Command, MemberState
+from fleetfed.shared.wire.topics import Verb
+from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by, rounds
+from tests.cloud_coordinator.coordinator.training.test_votes import Fleet
+
+BETTER = Comparison(examples=10, candidate=0.9, release=0.8)
+
+
+@pytest.fixture
+async def site(tmp_path):
+    world, north = await started(tmp_path)
+    yield world, north
+    await world.close()
+
+
+async def train_three_rounds(world, north):
+    """Stop before the evaluation that closes the run."""
+    await world.ask(Command.ROUND_START, rounds=3)
+    for _ in range(3):
+        await world.run_round(north, evaluates=False)
+
+
+async def test_last_version_of_a_run_is_compared_in_a_round_of_its_own(site):
+    world, north = site
+    north.answers = {"comparison": BETTER}
+    await train_three_rounds(world, north)
+    plan = world.plan()[0]
+    assert (plan.trains, plan.model_version, plan.compare.version, named(world)) == (False, 4, 1, [1])
+    await world.run_round(north)
+    await world.pass_time(60_000)
+    assert (world.state(), world.coordinator.machine.last_round, named(world)) == (State.FINISHED, 4, [4])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_run_ends_with_the_version_before_if_the_evaluation_fails(site, restarts):
+    world, north = site
+    north.answers = {"comparison": BETTER}
+    await train_three_rounds(world, north)
+    await world.hear(north.name, Verb.STATE, north.presence(MemberState.LOST))
+    if restarts:
+        await world.restart()
+    await world.pass_time(86_400_000)
+    assert (world.state(), named(world)) == (State.FINISHED, [3])
+
+
+@pytest.mark.long
+async def test_failed_evaluation_of_a_runs_only_version_is_shown(site):
+    world, north = site
+    await world.ask(Command.ROUND_START, rounds=1)
+    await world.run_round(north, evaluates=False)
+    await world.ask(Command.ROUND_ABORT)
+    await world.pass_time(1)
+    waits = (await world.ask(Command.RELEASE_LIST)).result["waits"]
+    assert (world.state(), named(world)) == (State.FINISHED, [1])
+    assert advice.NOT_EVALUATED_REASON in waits["promotion"]
+
+
+@pytest.mark.long
+async def test_run_with_a_validation_set_needs_no_evaluation(site):
+    world, north = site
+    judged_by(world, ScriptedEvaluator(0.9, 0.9, 0.9))
+    await train_three_rounds(world, north)
+    assert (world.state(), named(world)) == (State.FINISHED, [4])
+
+
+@pytest.mark.long
+async def test_private_run_asks_for_no_evaluation(site):
+    world, north = site
+    privacy = {"noise_multiplier": 1.0, "clip": 1.0, "participations": 5, "epsilon": 1000.0}
+    assert not (await world.ask(Command.ROUND_START, rounds=1, mode="secure", minimum_cohort=3, privacy=privacy)).error
+    await world.run_round(north, evaluates=False)
+    await world.pass_time(60_000)
+    assert (world.state(), world.coordinator.machine.last_round) == (State.FINISHED, 1)
+
+
+@pytest.mark.long
+async def test_candidate_that_waited_for_a_trial_is_compared_with_the_new_release(site):
+    world, north = site
+    north.answers = {"comparison": BETTER}
+    await world.ask(Command.RELEASE_HOLD)
+    await rounds(world, north, 1)
+    await world.ask(Command.RELEASE_PROMOTE, version=2, site="north")
+    await world.ask(Command.RELEASE_HOLD, held=0)
+    await rounds(world, north, 2)
+    assert (world.state(), named(world)) == (State.FINISHED, [2, 1])
+    await world.hear(north.name, Verb.DEVICES, north.listed(now=world.clock.now, release=2))
+    await world.pass_time(world.coordinator.trial_period.next_deadline() - world.clock.now + 250)
+    assert (named(world), world.plan()[0].compare.version) == ([2], 2)
+    await world.run_round(north)
+    assert named(world) == [4]
+
+
+async def deployed(directory, *, card, **settings):
+    """Return a fleet whose first model is a file that arrived trained."""
+    fleet = Fleet(directory, 1, no_model=True, stop_at_divergence=False, **settings)
+    path = write_model(directory / "trained")
+    stored = ModelCard.decode(path.with_suffix(".card").read_bytes())
+    path.with_suffix(".card").write_bytes(replace(stored, arrived_trained=True, **card).encode())
+    assert not (await fleet.world.publish(path)).error
+    return fleet
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("answer", ["none", "promotion", "allow_low_score"])
+async def test_candidates_of_an_original_near_chance_wait_for_the_operators_answer(tmp_path, answer):
+    fleet = await deployed(tmp_path, card={}, **({"allow_low_score": True} if answer == "allow_low_score" else {}))
+    await fleet.rounds(1, holdout_score=0.2)
+    await fleet.rounds(1, comparison=BETTER)
+    if answer == "promotion":
+        await fleet.world.ask(Command.RELEASE_PROMOTE, version=2)
+    await fleet.rounds(2, comparison=BETTER)
+    assert named(fleet.world) == [1 if answer == "none" else 4]
+    assert (advice.NEAR_CHANCE_REASON in await fleet.warnings()) == (answer == "none")
+    await fleet.world.close()
+
+
+@pytest.mark.long
+async def test_candidates_with_an_added_class_wait_without_a_validation_set(tmp_path):
+    fleet = await deployed(tmp_path, card={"added_classes": 1})
+    await fleet.rounds(3, comparison=BETTER)
+    assert named(fleet.world) == [1]
+    assert advice.ADDED_CLASS_REASON in await fleet.warnings()
+    await fleet.world.close()
+
+
+@pytest.mark.long
+async def test_model_that_arrived_trained_is_the_first_release_although_it_guesses(tmp_path):
+    fleet = Fleet(tmp_path, 1, no_model=True)
+    judged_by(fleet.world, ScriptedEvaluator(0.0))
+    path = write_model(tmp_path / "trained")
+    card = replace(ModelCard.decode(path.with_suffix(".card").read_bytes()), arrived_trained=True)
+    path.with_suffix(".card").write_bytes(card.encode())
+    await fleet.world.publish(path)
+    assert named(fleet.world) == [1]
+    await fleet.world.close()
