@@ -4,6 +4,9 @@ The judge is the latest release that the device has accepted on its own evidence
 a comparison on its examples. A withdrawn release is no judge, because it may have learned the mistake. Nor is a file
 that only a rollback has brought, because an operator could craft it to find out which devices have a class.
 
+It must also have arrived trained, or have shown that it fits the fleet's data. Any other release is accepted only while
+there is no judge, and then serves only as the bar for one.
+
 ::
 
     state/judge/
@@ -16,7 +19,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -42,15 +45,16 @@ _MAX_ACCEPTED_RELEASES: Final = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AcceptedRelease:
-    """A release that has qualified as a judge, with its file's hash."""
+    """A release that the device has accepted on its own evidence, with its file's hash and `Release.may_judge`."""
 
     version: Positive
     sha256: Bytes32
+    may_judge: bool = field(default=False, metadata=codec.SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JudgeRecord:
-    """The releases that have qualified as a judge on this device; durable.
+    """The releases that this device has accepted on its own evidence; durable.
 
     Attributes:
         sha256, card: the hash and the encoded card of the latest one, even if it is withdrawn; empty before the first.
@@ -67,8 +71,21 @@ class JudgeRecord:
         """Return whether a file has qualified, and is not withdrawn."""
         return any(release.sha256 == sha256 for release in self.accepted)
 
+    def has_judge(self, card: ModelCard) -> bool:
+        """Return whether the latest accepted release, which has this card, checks the data."""
+        return self.has_accepted(self.sha256) and (card.counts_as_trained or self._is_marked(self.sha256))
+
+    def prefers_judge_to(self, release: AcceptedRelease, card: ModelCard) -> bool:
+        """Return whether the judge stays, because a release with its card may not judge."""
+        may_judge = card.counts_as_trained or release.may_judge or self._is_marked(release.sha256)
+        return self.has_judge(card) and not may_judge
+
+    def _is_marked(self, sha256: bytes) -> bool:
+        return any(release.sha256 == sha256 and release.may_judge for release in self.accepted)
+
     def accept(self, release: AcceptedRelease, card: bytes, signer: bytes = b"") -> JudgeRecord:
-        """Make a release the judge."""
+        """Make a release the latest accepted one."""
+        release = replace(release, may_judge=release.may_judge or self._is_marked(release.sha256))
         others = [other for other in self.accepted if other.sha256 != release.sha256 and signer == self.signer]
         accepted = (release, *others)[:_MAX_ACCEPTED_RELEASES]
         return JudgeRecord(sha256=release.sha256, card=card, accepted=accepted, signer=signer)
@@ -77,9 +94,9 @@ class JudgeRecord:
         """Drop the releases that a decision withdraws. A new key withdraws all others: the old one may be stolen."""
         accepted = []
         for release in self.accepted:
-            if release.sha256 == decision.sha256 or (
-                signer == self.signer and not decision.rolls_back(release.version)
-            ):
+            if release.sha256 == decision.sha256:
+                accepted.append(replace(release, may_judge=release.may_judge or decision.may_judge))
+            elif signer == self.signer and not decision.rolls_back(release.version):
                 accepted.append(release)
         return replace(self, accepted=tuple(accepted), signer=signer) if self.sha256 else self
 
@@ -111,7 +128,7 @@ class Judge:
     def file_for(self, card: ModelCard) -> Path | None:
         """Return the judge's file, or None if the model with this card has no judge."""
         with self._lock:
-            return self._latest_file(card) if self._record.has_accepted(self._record.sha256) else None
+            return self._latest_file(card) if self._record.has_judge(card) else None
 
     def follow(self, decision: Release, signer: bytes) -> None:
         """Apply the fleet's latest decision at once, whether or not its release ever reaches applications."""
@@ -152,6 +169,8 @@ class Judge:
         with self._lock:
             record = self._record
             bar = self._latest_file(card)
+        if bar is not None and record.prefers_judge_to(release, card):
+            return
         # The served release may have been lost, so its absence alone does not make this one the first.
         is_first = served is None and not record.sha256
         if not (is_first or record.has_accepted(release.sha256)):

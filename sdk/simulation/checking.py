@@ -19,6 +19,7 @@ from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.mistakes import may_judge
 from fleetfed.shared.model.optimizers import RmsProp
 from fleetfed.shared.wire.messages import Optimizer, Robust
 
@@ -128,6 +129,8 @@ def _check_executors(executors: Executor | Mapping[str, Executor] | None, device
 
 
 def _show_preview(start: Run, devices: list[SimulatedDevice], progress: bool, allow_low_score: bool) -> None:
+    if start.history and not may_judge(start.card, start.history[-1]):
+        return
     sources = {device.id: device.data for device in devices if device.data.is_readable}
     data_preview = preview(start.model, start.card, sources, only_mistakes=bool(start.history))
     if progress and data_preview.lines:

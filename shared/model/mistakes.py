@@ -7,19 +7,21 @@ counts as mistaken only if a simple correction makes it fit the model.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import Output
+from fleetfed.shared.model.card import ModelCard, Output
 from fleetfed.shared.system.console import printable
+from fleetfed.shared.wire.metric import Metric, Score
 
 MIN_CONTRADICTED_EXAMPLES: Final = 10
 MIN_EXAMPLES_FOR_UNIT: Final = 50
 """With fewer, single examples decide the loss."""
 MIN_ACCURACY_TO_FIT: Final = 0.75
+_MAX_ERROR_TO_BASELINE_RATIO_TO_FIT: Final = 0.5
 _MIN_CONTRADICTED_EXAMPLES_PER_CLASS: Final = 3
 _MIN_CONTRADICTED_FRACTION_OF_TWO_CLASSES: Final = 0.25
 """It is below a half, because a model may miss most examples of a rare class. Usual false alarms are rarer still."""
@@ -33,6 +35,23 @@ _MIN_LOSS_RATIO: Final = 3.0
 """A correction must divide the loss by at least this much."""
 _MIN_LOSS_RATIO_TO_OFFSET: Final = 1.5
 """A correction of single columns must also fit this much better than an offset with the same means."""
+
+
+def may_judge(card: ModelCard, metrics: Mapping[str, object]) -> bool:
+    """Return whether a model arrived trained, or has shown with these scores that it fits the fleet's data.
+
+    On a half-trained model, one of the many corrections often fits by chance.
+    """
+    if card.counts_as_trained:
+        return True
+    if card.metric is Metric.ERROR:
+        error = Score.of(metrics, Metric.ERROR)
+        if error is None or not error.baseline:
+            return False
+        return error.value <= _MAX_ERROR_TO_BASELINE_RATIO_TO_FIT * error.baseline
+    # A model that ignores a rare class has a high plain accuracy.
+    accuracy = Score.of(metrics, Metric.BALANCED_ACCURACY) or Score.of(metrics, Metric.ACCURACY)
+    return accuracy is not None and accuracy.value >= MIN_ACCURACY_TO_FIT and not accuracy.misses_baseline
 
 
 # --- Labels -----------------------------------------------------------------------------------------------------------

@@ -217,7 +217,8 @@ async def test_device_that_refuses_a_large_model_is_shown_with_that_reason(build
 async def test_upgraded_device_reports_its_mistake_to_old_servers_and_the_others_train(builds, tmp_path):
     model = classifier()
     (tmp_path / "linear.tflite").write_bytes(model.data)
-    (tmp_path / "linear.card").write_bytes(model.card.encode())
+    # The old coordinator marks no release as a judge.
+    (tmp_path / "linear.card").write_bytes(replace(model.card, arrived_trained=True).encode())
     x, y = class_examples()
     np.savez(tmp_path / "good.npz", x=x, y=y)
     np.savez(tmp_path / "bad.npz", x=x, y=(y + 1) % 5)

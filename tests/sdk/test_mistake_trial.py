@@ -33,10 +33,12 @@ def test_simulation_names_the_device_and_the_correction_unless_that_is_allowed()
     assert simulate(run_of(classifier()), data, allow_low_score=True).history
 
 
-def test_continued_run_is_checked_too() -> None:
+def test_continued_run_is_checked_only_if_it_fits() -> None:
     run = simulate(run_of(classifier()), [(X, Y)] * 2)
     with pytest.raises(ConfigError, match="divided by about 100"):
         simulate(run, [(X, Y), (X * 100, Y)])
+    run.history[-1]["balanced_accuracy"] = 0.5
+    assert len(simulate(run, [(X, Y), (X, SWAPPED)]).history) == 2
 
 
 @pytest.mark.long

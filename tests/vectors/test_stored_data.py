@@ -217,12 +217,14 @@ def test_classifier_keeps_its_blends_and_its_store_keeps_its_limits(tmp_path):
 
 @pytest.mark.long_cases
 @each_stored(*FLEETS)
-def test_every_card_and_every_devices_state_opens(tmp_path):
+def test_every_card_and_every_devices_state_opens(tmp_path, caplog):
     for path in tmp_path.rglob("*.card"):
         ModelCard.decode(strip_checksum(path.read_bytes()) if path.parent.name == "cards" else path.read_bytes())
     for record in tmp_path.rglob("judge/record"):
         state = record.parents[1]
-        assert Judge(state).file_for(ModelCard.decode((state / "release/model.card").read_bytes())).exists()
+        card = ModelCard.decode((state / "release/model.card").read_bytes())
+        assert bool(Judge(state).file_for(card)) == card.counts_as_trained
+        assert str(record) not in caplog.text
     records = [record for record in tmp_path.rglob("record") if record.parent.name != "judge"]
     assert len(records) >= 2
     for record in records:

@@ -37,7 +37,7 @@ def write(site: Site, x, y) -> None:
 
 def release(site: Site, version: int, file: bytes, **decided) -> None:
     site.manifest, blobs = manifest_of(file, MODEL.card, version=version, sha256=digest(file))
-    releases = (release_of(site.manifest, decided=version, **decided),)
+    releases = (release_of(site.manifest, decided=version, may_judge=True, **decided),)
     site.gateway.publish_model(replace(site.manifest, releases=releases), blobs)
     site.wait_status(lambda status: status["release"]["version"] == version)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -33,7 +34,7 @@ class Device:
 
     def announce(self, version: int, file: bytes, *, signer: bytes = b"key", card=CARD, **decided):
         """Tell the device of a release. Return the work that gives it to applications."""
-        work = self.harness.install(version, file, card, **decided)
+        work = self.harness.install(version, file, card, **{"may_judge": True} | decided)
         self.harness.releases.judge.follow(work.keywords["decision"], signer)
         return lambda: work(lambda: False, signer=signer)
 
@@ -138,6 +139,7 @@ def test_state_without_a_record_trusts_only_a_first_release(device: Device, rele
         device.release(version, file)
     shutil.rmtree(device.directory / "judge")
     device.restart()
+    device.announce(releases, file)
     assert device.judge == (FIRST if releases == 1 else None)
     device.release(3, THIRD)
     assert device.judge == THIRD
@@ -174,3 +176,30 @@ def test_judge_that_cannot_be_stored_does_not_hold_back_the_release(device: Devi
     (device.directory / "judge").touch()
     device.release(1, FIRST)
     assert (device.harness.about["version"], device.judge) == (1, None)
+
+
+def test_release_that_has_not_shown_that_it_fits_neither_judges_nor_replaces_a_judge(device: Device) -> None:
+    device.release(1, FIRST, may_judge=False)
+    assert device.judge is None
+    device.release(2, SECOND)
+    assert device.judge == SECOND
+    device.release(3, THIRD, may_judge=False)
+    assert (device.harness.about["version"], device.judge) == (3, SECOND)
+
+
+def test_release_that_may_not_judge_is_still_the_bar_for_a_forced_files_near_copy(device: Device) -> None:
+    device.release(5, FIRST, may_judge=False)
+    device.release(6, CRAFTED, rollback=6)
+    device.release(7, NEAR_COPY, rollback=6)
+    assert (device.harness.about["version"], device.judge) == (7, None)
+
+
+@pytest.mark.parametrize("arrived_trained", [False, True])
+def test_judge_that_an_older_version_has_stored_stays_only_if_it_arrived_trained(device, arrived_trained) -> None:
+    card = replace(CARD, arrived_trained=arrived_trained)
+    device.release(1, FIRST, card=card, may_judge=False)
+    assert b"may_judge" not in (device.directory / "judge/record").read_bytes()
+    device.restart()
+    assert bool(device.harness.releases.judge.file_for(card)) == arrived_trained
+    device.announce(1, FIRST, card=card)
+    assert Judge(device.directory).file_for(card).read_bytes() == FIRST

@@ -41,3 +41,13 @@ async def test_a_model_file_that_has_changed_since_the_first_start_is_reported(w
     await world.publish(file)
     await world.ask(Command.RELEASE_PROMOTE, version=2)
     assert (await world.ask(Command.ROUND_STATUS)).result["warnings"] == []
+
+
+@pytest.mark.long
+async def test_first_file_may_judge_and_a_later_version_only_if_it_fits(world: World, north: ScriptedGateway) -> None:
+    assert [release.may_judge for release in world.manifest().releases] == [True]
+    await world.ask(Command.ROUND_START, rounds=1)
+    await world.run_round(north)
+    versions = world.coordinator.versions
+    for accuracy, fits in ((0.5, False), (0.9, True)):
+        assert versions.release_of(replace(versions.latest, metrics={"holdout_accuracy": accuracy})).may_judge is fits
