@@ -25,6 +25,7 @@ from typing import Any, Final
 from fleetfed.device.purposes.jobs import RoundJob
 from fleetfed.device.round.events import TrainingDeclined, TrainingDone
 from fleetfed.device.training import work
+from fleetfed.device.training.checked_examples import JudgeFile
 from fleetfed.device.training.child import UserCodeError
 from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.supervisor import (
@@ -131,7 +132,7 @@ class TrainingWorker:
         on_result: Callable[[TrainingEnd | DataState | RoundLost], None],
         probes: Probes | None = None,
         *,
-        judge_for: Callable[[ModelCard], Path | None] = lambda _: None,
+        judge_for: Callable[[ModelCard], JudgeFile | None] = lambda _: None,
     ) -> None:
         self._judge_for = judge_for
         self._probes = probes or Probes()
@@ -184,10 +185,10 @@ class TrainingWorker:
             self._next = (job, self._cancel)
             self._start_thread()
 
-    def check_data(self) -> None:
-        """Check whether the `latest` model can be trained on the data, unless that was done for its card."""
+    def check_data(self, *, again: bool = False) -> None:
+        """Check whether the `latest` model can be trained on the data. Only ``again`` repeats that for a card."""
         check = work.CheckData(self.latest[0] if self.latest else None)
-        if check != self._check:
+        if again or check != self._check:
             self._check = check
             self.start(check)
 

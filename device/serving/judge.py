@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 from fleetfed.device.serving.directory import ReleasedVersion, file_sha256, link_or_copy
+from fleetfed.device.training.checked_examples import JudgeFile
 from fleetfed.device.training.mistakes import can_find_mistakes
 from fleetfed.device.training.trainer import Scores, overall_score
 from fleetfed.shared.errors import DataProblem, RemoteProtocolError
@@ -60,12 +61,14 @@ class JudgeRecord:
         sha256, card: the hash and the encoded card of the latest one, even if it is withdrawn; empty before the first.
         accepted: those that are not withdrawn, latest first. A rollback to one of them makes it the judge again.
         signer: the key of the coordinator that has released them.
+        allows_low_score: as in the latest manifest, so that a restarted device does not doubt confirmed labels.
     """
 
     sha256: Annotated[bytes, Length(0, 32)] = b""
     card: Annotated[bytes, Length(0, limits.MAX_BLOB_BYTES)] = b""
     accepted: Annotated[tuple[AcceptedRelease, ...], Length(0, _MAX_ACCEPTED_RELEASES)] = ()
     signer: Annotated[bytes, Length(0, 32)] = b""
+    allows_low_score: bool = field(default=False, metadata=codec.SPARSE)
 
     def has_accepted(self, sha256: bytes) -> bool:
         """Return whether a file has qualified, and is not withdrawn."""
@@ -117,6 +120,9 @@ class Judge:
 
     Args:
         state: the task's state directory.
+
+    Attributes:
+        allows_low_score: whether an operator has confirmed the labels for the current run.
     """
 
     def __init__(self, state: Path) -> None:
@@ -124,11 +130,21 @@ class Judge:
         self._lock = threading.Lock()
         self._decision: tuple[Release, bytes] | None = None
         self._record, self._card = self._read()
+        self.allows_low_score = self._record.allows_low_score
 
-    def file_for(self, card: ModelCard) -> Path | None:
+    def file_for(self, card: ModelCard) -> JudgeFile | None:
         """Return the judge's file, or None if the model with this card has no judge."""
         with self._lock:
-            return self._latest_file(card) if self._record.has_judge(card) else None
+            path = self._latest_file(card)
+            if path is None or not self._record.has_judge(card):
+                return None
+            return JudgeFile(path, checks_labels=not self.allows_low_score)
+
+    def allow_low_score(self, is_allowed: bool) -> None:
+        """Turn the check of the labels off, or on again."""
+        with self._lock:
+            self.allows_low_score = is_allowed
+            self._store(self._record)
 
     def follow(self, decision: Release, signer: bytes) -> None:
         """Apply the fleet's latest decision at once, whether or not its release ever reaches applications."""
@@ -203,6 +219,8 @@ class Judge:
         """Replace the record; return whether a change was written."""
         # A newer decision may have arrived while a release was being checked.
         record = record.follow(*self._decision) if self._decision else record
+        if record.sha256:
+            record = replace(record, allows_low_score=self.allows_low_score)
         if record == self._record:
             return False
         self._record = record

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -14,7 +15,7 @@ from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trainer
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.load_stats import LOAD_STATS
-from fleetfed.shared.errors import ConfigError, DataError
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.untrained import is_untrained
@@ -24,11 +25,26 @@ _log = logging.getLogger(__name__)
 
 _findings: Final[WeakKeyDictionary[Dataset, tuple[Path, Mistake | None]]] = WeakKeyDictionary()
 """The last judge of each set of training examples, and what it found. A judge's file never changes."""
+_REMEDIES: Final = {
+    DataProblem.WRONG_LABELS: (
+        "If the labels are wrong, correct them. If they are right, an operator confirms that for the whole fleet with "
+        "`fleetfed round start --allow-low-score`"
+    ),
+    DataProblem.WRONG_UNIT: "Correct the data. If it is right, set `trusted = true` in the table [data]",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class JudgeFile:
+    """A trusted model file, and whether it may doubt the labels. It always checks the unit."""
+
+    path: Path
+    checks_labels: bool
 
 
 @contextmanager
 def checked_examples(
-    trainer: Trainer, card: ModelCard, judge: Path | None, cancelled: Callable[[], bool] = bool
+    trainer: Trainer, card: ModelCard, judge: JudgeFile | None, cancelled: Callable[[], bool] = bool
 ) -> Iterator[None]:
     """Check the training examples, and let the block use exactly those.
 
@@ -48,9 +64,9 @@ def checked_examples(
         return
     assert isinstance(trainer, TfliteTrainer)
     with trainer.data.read_once():
-        if not trainer.data.config.trusted and (mistake := _find(trainer, card, judge, cancelled)):
-            remedy = "Correct the data. If it is right, set `trusted = true` in the table [data]"
-            raise DataError(mistake.problem, f"{mistake}. {remedy}")
+        mistake = None if trainer.data.config.trusted else _find(trainer, card, judge.path, cancelled)
+        if mistake is not None and (judge.checks_labels or mistake.problem is not DataProblem.WRONG_LABELS):
+            raise DataError(mistake.problem, f"{mistake}. {_REMEDIES[mistake.problem]}")
         yield
 
 

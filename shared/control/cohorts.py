@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable
 from typing import Final
 
-from fleetfed.shared.errors import DATA_MISTAKES
+from fleetfed.shared.errors import DATA_MISTAKES, DataProblem
 from fleetfed.shared.wire.messages import ShortSite
 
 _MIN_MASKED_DEVICES: Final = 2
@@ -48,6 +48,8 @@ def remedy(site: ShortSite) -> str:
         remedies.append(f"`fleetfed fleet devices --site {shlex.quote(site.site)}` shows the missing devices")
     if not DATA_MISTAKES.keys().isdisjoint(site.reasons):
         remedies.append("correct their data")
+        if DataProblem.WRONG_LABELS in site.reasons:
+            remedies.append("confirm their labels with `fleetfed round start --allow-low-score`")
     elif site.devices >= site.needed:
         remedies.append(f"`fleetfed round start --minimum-owners {site.owners}` lowers the minimum{_POLICY_HINT}")
     elif site.devices >= _MIN_MASKED_DEVICES:

@@ -241,3 +241,31 @@ async def test_upgraded_device_reports_its_mistake_to_old_servers_and_the_others
         await builds[OLD].operate(fleet, "round", "start", "--rounds", 1, "--minimum-cohort", 2)
         assert (await fleet.finished(1))["contributors"] == 2
         assert_all_was_understood(fleet)
+
+
+async def test_allowed_low_score_reaches_a_stopped_device_through_an_old_gateway_for_one_run(builds, tmp_path):
+    model = classifier()
+    (tmp_path / "linear.tflite").write_bytes(model.data)
+    (tmp_path / "linear.card").write_bytes(model.card.encode())
+    x, y = class_examples()
+    np.savez(tmp_path / "good.npz", x=x, y=y)
+    np.savez(tmp_path / "shifted.npz", x=x, y=(y + 1) % 5)
+    async with prepared(tmp_path / "fleet", devices=2, cohort=2) as fleet:
+        files = {"d-01": "shifted.npz", "d-02": "good.npz"}
+        fleet.settings = replace(
+            fleet.settings,
+            model=tmp_path / "linear.tflite",
+            data={name: {"path": str(tmp_path / file)} for name, file in files.items()},
+            rounds=PATIENT | {"start_when": 2, "minimum_cohort": 2},
+            tables={"autostart": False},
+            device={},
+        )
+        await start(fleet, builds[NEW], {"d-02": builds[OLD], GATEWAY: builds[OLD]})
+        await application_file(fleet, 1)
+        await restart(fleet, builds[NEW], "d-01")
+        await fleet.until(lambda status: any(site.reasons for site in status.below_cohort))
+        await builds[NEW].operate(fleet, "round", "start", "--rounds", 1, "--allow-low-score")
+        assert (await fleet.finished(1))["contributors"] == 2
+        await builds[OLD].operate(fleet, "round", "start", "--rounds", 1)
+        await eventually(lambda: "--allow-low-score" in fleet.directory.status("d-01")["not_ready"])
+        assert_all_was_understood(fleet)

@@ -77,7 +77,10 @@ class Publisher:
         return self._current is not None and not all(map(self._fits, self._current.refs))
 
     def fit_chunks(self, manifest: Manifest) -> Manifest:
-        """Return the manifest with all objects split into chunks that fit. Published chunks are kept if they fit."""
+        """Return the manifest with all objects split into chunks that fit. Published chunks are kept if they fit.
+
+        It also keeps the current manifest's ``allow_low_score``, which changes only with the run.
+        """
 
         def fit(ref: BlobRef) -> BlobRef:
             ref = self._published.get(Digest(ref.digest), ref)
@@ -93,6 +96,7 @@ class Publisher:
             releases=tuple(
                 replace(release, card=fit(release.card), file=fit(release.file)) for release in manifest.releases
             ),
+            allow_low_score=self._current is not None and self._current.manifest.allow_low_score,
         )
 
     def _fits(self, ref: BlobRef) -> bool:

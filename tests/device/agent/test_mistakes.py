@@ -59,14 +59,14 @@ def wait_for_problem(site: Site, problem: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("x", "y", "problem", "correction"),
+    ("x", "y", "problem", "correction", "way_out"),
     [
-        (X, SWAPPED, "data_wrong_labels", "the labels 1 and 3 are swapped"),
-        (X * 10, Y, "data_wrong_unit", "all values are divided by about 10"),
+        (X, SWAPPED, "data_wrong_labels", "the labels 1 and 3", "--allow-low-score"),
+        (X * 10, Y, "data_wrong_unit", "all values are divided by about 10", "`trusted = true`"),
     ],
     ids=["labels", "unit"],
 )
-def test_mistake_stops_the_device_until_it_is_corrected(site: Site, x, y, problem, correction, capsys) -> None:
+def test_mistake_stops_the_device_until_it_is_corrected(site: Site, x, y, problem, correction, way_out, capsys) -> None:
     start(site)
     write(site, x, y)
     plan(site)
@@ -74,7 +74,7 @@ def test_mistake_stops_the_device_until_it_is_corrected(site: Site, x, y, proble
     assert site.gateway.presence["d-1"].state is MemberState.NOT_READY
     said = site.wait_status(lambda status: status["not_ready"])["not_ready"]
     assert correction in said
-    assert "`trusted = true`" in said
+    assert way_out in said
     assert run("check", "--config", site.directory / "device.toml") == 2
     assert correction in capsys.readouterr().err
     assert (site.gateway.updates, site.gateway.declines) == ([], [])
@@ -92,6 +92,26 @@ def test_restarted_device_finds_the_mistake_before_any_round_unless_its_data_is_
     site.thread(text=DATA + "trusted = true")
     plan(site)
     site.update()
+
+
+def test_allowed_low_score_answers_for_the_labels_while_it_lasts_but_not_for_the_unit(site: Site, monkeypatch) -> None:
+    def announce(is_allowed: bool) -> None:
+        releases = (release_of(site.manifest, decided=1, may_judge=True),)
+        site.gateway.publish_model(replace(site.manifest, releases=releases, allow_low_score=is_allowed), ())
+
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 3600.0)
+    start(site)()
+    write(site, X, SWAPPED)
+    site.thread(text=DATA)
+    wait_for_problem(site, "data_wrong_labels")
+    announce(True)
+    wait_for_problem(site, "")
+    assert run("check", "--config", site.directory / "device.toml") == 0
+    announce(False)
+    wait_for_problem(site, "data_wrong_labels")
+    write(site, X * 10, Y)
+    announce(True)
+    wait_for_problem(site, "data_wrong_unit")
 
 
 def test_rollback_to_an_unchecked_file_ends_the_check(site: Site) -> None:

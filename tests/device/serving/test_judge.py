@@ -44,9 +44,9 @@ class Device:
     @property
     def judge(self) -> bytes | None:
         """The judge's file, which must be the same after a restart."""
-        path = self.harness.releases.judge.file_for(CARD)
-        assert Judge(self.directory).file_for(CARD) == path
-        return path and path.read_bytes()
+        file = self.harness.releases.judge.file_for(CARD)
+        assert Judge(self.directory).file_for(CARD) == file
+        return file and file.path.read_bytes()
 
 
 @pytest.fixture
@@ -202,4 +202,13 @@ def test_judge_that_an_older_version_has_stored_stays_only_if_it_arrived_trained
     device.restart()
     assert bool(device.harness.releases.judge.file_for(card)) == arrived_trained
     device.announce(1, FIRST, card=card)
-    assert Judge(device.directory).file_for(card).read_bytes() == FIRST
+    assert Judge(device.directory).file_for(card).path.read_bytes() == FIRST
+
+
+def test_confirmation_of_the_labels_may_precede_the_judge_and_survives_a_restart(device: Device) -> None:
+    device.harness.releases.judge.allow_low_score(True)
+    device.release(1, FIRST)
+    device.restart()
+    assert not device.harness.releases.judge.file_for(CARD).checks_labels
+    device.harness.releases.judge.allow_low_score(False)
+    assert Judge(device.directory).file_for(CARD).checks_labels

@@ -260,3 +260,18 @@ async def test_low_score_is_allowed_until_the_next_start(world: World) -> None:
     assert world.coordinator.machine.run.config.allow_low_score
     assert not (await world.ask(Command.ROUND_START)).error
     assert not world.coordinator.machine.run.config.allow_low_score
+
+
+@pytest.mark.long
+async def test_manifests_of_a_run_tell_devices_that_it_allows_a_low_score(world: World, north: ScriptedGateway) -> None:
+    world.sent.packets.clear()
+    await world.ask(Command.ROUND_START, rounds=1, allow_low_score=True)
+    topics = [topic.rsplit("/", 1)[1] for topic, _, _ in world.sent.packets]
+    assert topics.index("model") < topics.index("plan")
+    assert (world.manifest().version, world.manifest().allow_low_score) == (1, True)
+    await world.run_round(north)
+    await world.ask(Command.RELEASE_PROMOTE, version=2)
+    await world.restart()
+    assert (world.manifest().version, world.manifest().allow_low_score) == (2, True)
+    await world.ask(Command.ROUND_START)
+    assert not world.manifest().allow_low_score
