@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 
 from fleetfed.device.training.mistakes import can_find_mistakes, find_mistake
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.example_names import name_examples
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.untrained import is_untrained
@@ -42,6 +44,7 @@ class MistakeTrial:
     ) -> Iterator[Dataset]:
         with Model(file, card) as model:
             for (device, source), data in zip(sources.items(), parts, strict=True):
-                if not (self._problem or source.config.trusted) and (mistake := find_mistake(model, data)):
+                names = partial(name_examples, data, source=source.config.path)
+                if not (self._problem or source.config.trusted) and (mistake := find_mistake(model, data, names=names)):
                     self._problem = f"on device {device}, {mistake}"
                 yield data

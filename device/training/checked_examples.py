@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -14,6 +15,7 @@ from fleetfed.device.training.mistakes import Mistake, can_find_mistakes, find_m
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trainer
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.example_names import name_examples
 from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard
@@ -80,7 +82,9 @@ def _find(trainer: TfliteTrainer, card: ModelCard, judge: Path, cancelled: Calla
         if not is_untrained(judge.read_bytes(), card):
             # Like reading the examples, this does not count as training time.
             with LOAD_STATS.timed(), Model(judge, card, module=trainer.module) as model:
-                mistake = find_mistake(model, training, batches=trainer.data.batches(card), cancelled=cancelled)
+                names = partial(name_examples, training, source=trainer.data.config.path)
+                batches = trainer.data.batches(card)
+                mistake = find_mistake(model, training, names=names, batches=batches, cancelled=cancelled)
     # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
     except (ConfigError, OSError, ValueError, RuntimeError) as error:
         _log.warning("the data is not checked for mistakes, because %s does not run: %s", judge, error)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,6 +14,7 @@ import numpy as np
 
 from fleetfed.device.training.trainer import TrainingCancelledError
 from fleetfed.shared.data.dataset import Dataset, Indices
+from fleetfed.shared.data.example_names import name_examples
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.errors import DATA_MISTAKES, DataProblem
 from fleetfed.shared.model.arrays import Array
@@ -23,6 +24,7 @@ from fleetfed.shared.model.mistakes import (
     MIN_CONTRADICTED_EXAMPLES,
     MIN_EXAMPLES_FOR_UNIT,
     Correction,
+    class_name,
     find_label_mistake,
     find_unit_mistake,
 )
@@ -44,13 +46,20 @@ _SHARPNESSES: Final = (1, 3)
 
 @dataclass(frozen=True, slots=True)
 class Mistake:
-    """A mistake in the data: its label, and its correction in words."""
+    """A likely mistake in the data. Only ``problem`` may leave the device.
+
+    Attributes:
+        correction: the change that makes the data fit, in words.
+        examples: two examples that show whether the labels are wrong, in words; empty for a unit.
+    """
 
     problem: DataProblem
     correction: str
+    examples: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"the data seems to have {DATA_MISTAKES[self.problem]}: it fits the model if {self.correction}"
+        finding = f"the data seems to have {DATA_MISTAKES[self.problem]}: it fits the model if {self.correction}"
+        return f"{finding}. To tell which, look at {', and at '.join(self.examples)}" if self.examples else finding
 
 
 def can_find_mistakes(card: ModelCard) -> bool:
@@ -68,13 +77,19 @@ def _has_free_unit(card: ModelCard) -> bool:
 
 
 def find_mistake(
-    model: Model, data: Dataset, *, batches: Batches = uncached, cancelled: Callable[[], bool] = bool
+    model: Model,
+    data: Dataset,
+    *,
+    names: Callable[[Indices], Sequence[str]] | None = None,
+    batches: Batches = uncached,
+    cancelled: Callable[[], bool] = bool,
 ) -> Mistake | None:
     """Score a sample of the examples as they are, and with each simple correction if they score badly.
 
     Args:
         model: a trained model for which `can_find_mistakes` holds.
         data: examples that fit the model.
+        names: names some of the examples; by default `name_examples` without their source.
         batches: reads the examples.
         cancelled: returns whether to stop.
 
@@ -93,8 +108,19 @@ def find_mistake(
         rows = _with_rare_class(rows, data) if card.classes - card.added_classes == 2 else rows
         return rows, np.concatenate([runner.infer(batches(model, data, part)[0]) for part in runner.split(rows)])
 
-    def find_wrong_labels(rows: Indices, outputs: Array) -> str:
-        return find_label_mistake(card.output, data.y[rows], answers_of(card.output, outputs))
+    def find_wrong_labels(rows: Indices, outputs: Array) -> Mistake | None:
+        labels = data.y[rows]
+        answers = answers_of(card.output, outputs)
+        relabeling = find_label_mistake(card.output, labels, answers)
+        if relabeling is None:
+            return None
+        shown = relabeling.examples
+        example_names = names(rows[shown]) if names else name_examples(data, rows[shown])
+        examples = []
+        for name, label, answer in zip(example_names, labels[shown].tolist(), answers[shown].tolist(), strict=True):
+            classes = f"labeled {class_name(card.output, label)} but taken for {class_name(card.output, int(answer))}"
+            examples.append(f"{name}, {classes}")
+        return Mistake(DataProblem.WRONG_LABELS, relabeling.text, tuple(examples))
 
     labeled_rows, outputs = score(rows)
     # A wrong unit comes first, because it can make correct labels look wrong.
@@ -108,10 +134,10 @@ def find_mistake(
             return Mistake(DataProblem.WRONG_UNIT, correction)
     if not card.is_single_label:
         return None
-    correction = find_wrong_labels(labeled_rows, outputs)
-    if correction and len(more := _sample(card, data, _CONFIRMATION_EXAMPLES)) > len(rows):
-        correction = find_wrong_labels(*score(more))
-    return Mistake(DataProblem.WRONG_LABELS, correction) if correction else None
+    mistake = find_wrong_labels(labeled_rows, outputs)
+    if mistake and len(more := _sample(card, data, _CONFIRMATION_EXAMPLES)) > len(rows):
+        mistake = find_wrong_labels(*score(more))
+    return mistake
 
 
 def _sample(card: ModelCard, data: Dataset, count: int) -> Indices:

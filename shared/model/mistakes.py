@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -57,21 +58,51 @@ def may_judge(card: ModelCard, metrics: Mapping[str, object]) -> bool:
 # --- Labels -----------------------------------------------------------------------------------------------------------
 
 
-def find_label_mistake(output: Output, labels: Array, answers: Array) -> str:
-    """Return the correction that makes the labels fit a model's answers, or an empty string.
+class Relabeling(NamedTuple):
+    """A correction of labels.
+
+    Attributes:
+        text: the correction in words.
+        examples: the positions of two examples with different labels that it changes into the model's answer.
+    """
+
+    text: str
+    examples: Array
+
+
+def find_label_mistake(output: Output, labels: Array, answers: Array) -> Relabeling | None:
+    """Return the correction that makes the labels fit a model's answers. A real shift can look exactly the same.
 
     Args:
         output: the model's output.
         labels, answers: class indices of shape (n,).
     """
     if np.count_nonzero(labels != answers) < MIN_CONTRADICTED_EXAMPLES:
-        return ""
+        return None
     if output.classes == 2:
-        return _describe_swaps(output, {0: 1, 1: 0}) if _are_inverted(labels, answers) else ""
-    for offset, word in ((1, "lowered"), (-1, "raised")):
-        if _are_offset(labels, (answers + offset) % output.classes):
-            return f"every label is {word} by one"
-    return _describe_swaps(output, _find_swaps(labels, answers, output.classes))
+        swaps = {0: 1, 1: 0} if _are_inverted(labels, answers) else {}
+    else:
+        for offset, word in ((1, "lowered"), (-1, "raised")):
+            offset_answers = (answers + offset) % output.classes
+            if _are_offset(labels, offset_answers):
+                return Relabeling(f"every label is {word} by one", _two_examples(labels, offset_answers == labels))
+        swaps = _find_swaps(labels, answers, output.classes)
+    if not swaps:
+        return None
+    is_explained = np.array([swaps.get(label) for label in labels.tolist()]) == answers
+    return Relabeling(_describe_swaps(output, swaps), _two_examples(labels, is_explained))
+
+
+def _two_examples(labels: Array, is_explained: Array) -> Array:
+    """Return the position of an explained example for each of the two labels that have the most."""
+    positions = np.flatnonzero(is_explained)
+    _, firsts, counts = np.unique(labels[positions], return_index=True, return_counts=True)
+    return positions[firsts[np.argsort(-counts, kind="stable")[:2]]]
+
+
+def class_name(output: Output, label: int) -> str:
+    """Return a class's printable name, or else its number."""
+    return printable(output.class_names[label]) if output.class_names else str(label)
 
 
 def _are_inverted(labels: Array, answers: Array) -> bool:
@@ -114,15 +145,13 @@ def _is_on_cycle(start: int, successors: dict[int, int]) -> bool:
 
 
 def _describe_swaps(output: Output, swaps: dict[int, int]) -> str:
-    def name(label: int) -> str:
-        return printable(output.class_names[label]) if output.class_names else str(label)
-
+    name = partial(class_name, output)
     changes = []
     for label, correct in swaps.items():
         if swaps[correct] != label:
             changes.append(f"the label {name(label)} becomes {name(correct)}")
         elif label < correct:
-            changes.append(f"the labels {name(label)} and {name(correct)} are swapped")
+            changes.append(f"the labels {name(label)} and {name(correct)} change places")
     return ", and ".join(changes)
 
 

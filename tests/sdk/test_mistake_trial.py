@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 from fleetfed_testing.command_line import call
@@ -28,7 +30,7 @@ def simulate(model, data, **options) -> Run:
 @pytest.mark.long
 def test_simulation_names_the_device_and_the_correction_unless_that_is_allowed() -> None:
     data = {"good": (X, Y), "bad": (X, SWAPPED)}
-    with pytest.raises(ConfigError, match=r"on device bad, .*labels 1 and 3 are swapped.*allow_low_score"):
+    with pytest.raises(ConfigError, match=r"on device bad, .*labels 1 and 3.*allow_low_score"):
         simulate(run_of(classifier()), data)
     assert simulate(run_of(classifier()), data, allow_low_score=True).history
 
@@ -63,5 +65,5 @@ def test_command_stops_before_training(command, tmp_path, capsys, monkeypatch) -
     (tmp_path / "linear.card").write_bytes(built.card.encode())
     code, said = call(capsys, *command.replace("MODEL", "linear.tflite").split(), "data")
     assert code == 2
-    assert "on device d, the data seems to have wrong labels" in said["detail"]
+    assert re.search("on device d, .*labels 1 and 3", said["detail"])
     assert not (tmp_path / "fleet").exists()

@@ -1,5 +1,8 @@
 """Before training, users see what a model makes of their pictures."""
 
+import re
+from pathlib import Path
+
 import pytest
 from fleetfed_testing.command_line import call
 from fleetfed_testing.deployed import DIGITS_INT8, digit_pictures, imported, save_pictures
@@ -97,7 +100,12 @@ def test_check_stops_at_two_swapped_classes_and_warns_of_a_corrupt_picture(camer
     (cameras / "camera-0/zero/bad.png").write_text("x")
     names = [f"--class-name={each}" for each in ("one", "zero", *NAMES[2:])]
     code, said = call(capsys, "model", "check", DIGITS_INT8, "--data", cameras, *names)
-    assert (code, "the labels one and zero are swapped" in said["detail"]) == (2, True)
+    assert (code, "the labels one and zero" in said["detail"]) == (2, True)
+    named = re.findall(r" at (\S+), labeled (\w+)", said["detail"])
+    assert {(Path(file).is_file(), Path(file).parent.name, label) for file, label in named} == {
+        (True, "one", "one"),
+        (True, "zero", "zero"),
+    }
     code, said = call(capsys, "model", "check", DIGITS_INT8, "--data", cameras, *names, "--allow-low-score")
     assert code == 0
     assert "bad.png cannot be decoded" in said["warnings"][0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -28,8 +29,8 @@ def found(built, x, y, *, columns=(), **options):
 @pytest.mark.parametrize(
     ("labels", "correction"),
     [
-        ([0, 3, 2, 1, 4], "the labels 1 and 3 are swapped"),
-        ([1, 0, 2, 4, 3], "the labels 0 and 1 are swapped, and the labels 3 and 4 are swapped"),
+        ([0, 3, 2, 1, 4], "the labels 1 and 3 change places"),
+        ([1, 0, 2, 4, 3], "the labels 0 and 1 change places, and the labels 3 and 4 change places"),
         ([2, 1, 4, 3, 0], "the label 0 becomes 4, and the label 2 becomes 0, and the label 4 becomes 2"),
         ([1, 2, 3, 4, 0], "every label is lowered by one"),
         ([4, 0, 1, 2, 3], "every label is raised by one"),
@@ -39,11 +40,25 @@ def test_wrong_labels_are_found_with_their_correction(labels, correction) -> Non
     assert found(FIVE, X, np.array(labels)[Y]) == (DataProblem.WRONG_LABELS, correction)
 
 
+@pytest.mark.parametrize("labels", [[0, 3, 2, 1, 4], [1, 2, 3, 4, 0]], ids=["swap", "offset"])
+def test_message_gives_both_explanations_and_names_two_examples_that_decide(labels) -> None:
+    y = np.array(labels, np.int32)[Y]
+    with Model(FIVE.data, FIVE.card) as model:
+        text = str(find_mistake(model, Dataset(X, y).take(np.arange(50, 200))))
+    assert "mixed-up labels, or a real shift" in text
+    named = re.findall(r"example (\d+) of 200 \(beginning with (\S+), .*?\), labeled (\d) but taken for (\d)", text)
+    assert len({label for _, _, label, _ in named}) == 2
+    for number, value, label, answer in named:
+        row = int(number) - 1
+        assert (float(value), int(label), int(answer)) == (pytest.approx(X[row, 0], rel=1e-5), y[row], Y[row])
+        assert label != answer
+
+
 @pytest.mark.parametrize("probabilities", [True, False])
 def test_swap_names_the_classes_and_a_unit_is_found_with_any_kind_of_output(probabilities) -> None:
     built = classifier((0, 1), class_names=("normal", "fault"), probabilities=probabilities)
     x, y = class_examples((50, 50))
-    assert found(built, x, 1 - y)[1] == "the labels normal and fault are swapped"
+    assert found(built, x, 1 - y)[1] == "the labels normal and fault change places"
     assert found(built, x / 10, y)[1] == "all values are multiplied by about 10"
 
 

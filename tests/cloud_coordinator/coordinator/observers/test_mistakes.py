@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.shared.control.cohorts import describe_shortage
+from fleetfed.shared.control.cohorts import describe_shortage, remedy
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.release.test_forgetting import TRAINED, compare, release
@@ -119,6 +119,5 @@ async def test_status_says_that_a_site_is_too_small_because_of_a_mistake(fleet: 
     await fleet.world.hear(site.name, Verb.DEVICES, listed)
     (short_site,) = fleet.world.coordinator.status.current().below_cohort
     assert describe_shortage(short_site).endswith("so it is excluded (data wrong labels: 1)")
-    assert f"1 device does not train, because the data seems to have wrong labels ({LABELS}): d0-3" in (
-        await fleet.warnings()
-    )
+    assert "--allow-low-score" in remedy(short_site)
+    assert f"({LABELS}): d0-3" in await fleet.warnings()
