@@ -91,7 +91,8 @@ batch_size_option = click.option(
 low_score_option = click.option(
     "--allow-low-score",
     is_flag=True,
-    help="Continue even if a trained model scores near chance, or the data seems to have wrong labels or a wrong unit.",
+    help="Continue even if a trained model scores near chance, or the data seems to have wrong labels or a wrong unit. "
+    "A fleet's devices still check their units.",
 )
 
 

@@ -81,6 +81,7 @@ def find_mistake(
     data: Dataset,
     *,
     names: Callable[[Indices], Sequence[str]] | None = None,
+    has_unit: bool = True,
     batches: Batches = uncached,
     cancelled: Callable[[], bool] = bool,
 ) -> Mistake | None:
@@ -90,6 +91,7 @@ def find_mistake(
         model: a trained model for which `can_find_mistakes` holds.
         data: examples that fit the model.
         names: names some of the examples; by default `name_examples` without their source.
+        has_unit: False for values that were made from pictures.
         batches: reads the examples.
         cancelled: returns whether to stop.
 
@@ -99,7 +101,7 @@ def find_mistake(
     card = model.card
     rows = _sample(card, data, _SAMPLE_EXAMPLES)
     # The bytes of a picture have no unit.
-    checks_unit = _has_free_unit(card) and not data.pixels and len(rows) >= MIN_EXAMPLES_FOR_UNIT
+    checks_unit = has_unit and _has_free_unit(card) and not data.pixels and len(rows) >= MIN_EXAMPLES_FOR_UNIT
     if len(rows) < MIN_CONTRADICTED_EXAMPLES or not (checks_unit or card.is_single_label):
         return None
     runner = _Runner(model, cancelled)

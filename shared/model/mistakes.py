@@ -197,6 +197,11 @@ def find_unit_mistake(
         if (corrected_loss := loss_of(correction, limit)) < limit:
             limit = corrected_loss
             best = correction
+    # Standardizing also undoes any factor, so it is tried only if nothing simpler fits.
+    standardized = _standardized(values) if best.values is values else None
+    if standardized is not None and (corrected_loss := loss_of(standardized, limit)) < limit:
+        limit = corrected_loss
+        best = standardized
     if best.text and best.factor == 1:
         # A change of single columns also moves their means, which may happen to undo a sensor's drift. That move alone
         # then fits as well. After a real mistake it does not, because the columns still have the wrong variation.
@@ -204,8 +209,20 @@ def find_unit_mistake(
         limit *= _MIN_LOSS_RATIO_TO_OFFSET
         if loss_of(Correction(moved), limit) < limit:
             return ""
-    has_numbers = best.text and best.factor == 1 and len(columns) != values.shape[-1]
-    return f"{best.text} (counted from 0)" if has_numbers else best.text
+    return best.text
+
+
+def _standardized(values: Array) -> Correction | None:
+    """Return None unless a column varies more than a sensor's gain explains. Standardizing also undoes a real shift."""
+    if values.ndim < 2:
+        return None
+    rows = values.reshape(-1, values.shape[-1])
+    deviations = rows.std(axis=0, dtype=np.float64)
+    if not deviations.max() > max(_GAIN_FACTORS):
+        return None
+    centered = values - rows.mean(axis=0, dtype=np.float64)
+    text = "each column is standardized to a mean of 0 and a standard deviation of 1"
+    return Correction(centered / np.where(deviations > 0, deviations, 1), text)
 
 
 def _rescaled(values: Array) -> Iterator[Correction]:
@@ -226,10 +243,12 @@ def _by_column(values: Array, names: Sequence[str]) -> Iterator[Correction]:
     def listed(chosen: Sequence[int] | Array, separator: str = ", ") -> str:
         return separator.join(printable(names[i]) if len(names) == count else str(i) for i in chosen)
 
+    hint = "" if len(names) == count else " (counted from 0)"
+
     sizes = np.sqrt(np.square(values.reshape(-1, count), dtype=np.float64).mean(axis=0))
     is_large = sizes > max(_GAIN_FACTORS)
     if is_large.any() and not is_large.all():
-        text = f"these columns are scaled to about 1: {listed(columns[is_large])}"
+        text = f"these columns are scaled to about 1: {listed(columns[is_large])}{hint}"
         yield Correction(values / np.where(is_large, sizes, 1), text)
     for pair in map(list, itertools.combinations(range(count), 2)):
         swapped = values.copy()
@@ -237,7 +256,7 @@ def _by_column(values: Array, names: Sequence[str]) -> Iterator[Correction]:
         # A sensor that was turned by a right angle also swaps two columns, but negates one of them.
         for column in pair:
             yield Correction(np.where(columns == column, -swapped, swapped))
-        yield Correction(swapped, f"the columns {listed(pair, ' and ')} are swapped")
+        yield Correction(swapped, f"the columns {listed(pair, ' and ')} are swapped{hint}")
     for shift in range(1, count):
-        text = f"the columns are put in the order {listed(np.roll(columns, shift))}"
+        text = f"the columns are put in the order {listed(np.roll(columns, shift))}{hint}"
         yield Correction(np.roll(values, shift, axis=-1), text)

@@ -35,6 +35,24 @@ def test_simulation_names_the_device_and_the_correction_unless_that_is_allowed()
     assert simulate(run_of(classifier()), data, allow_low_score=True).history
 
 
+@pytest.mark.parametrize(
+    ("x", "y", "finding"),
+    [(X * 100, Y, "divided by about 100"), (X, SWAPPED, r"labels 1 and 3.* on device d-\d+, labeled")],
+    ids=["unit", "labels"],
+)
+def test_devices_with_few_examples_are_checked_together(x, y, finding) -> None:
+    with pytest.raises(ConfigError, match=f"on all devices together, .*{finding}"):
+        simulate(run_of(classifier()), [(x[start::20], y[start::20]) for start in range(20)])
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*the step was scaled down")
+def test_trusted_devices_are_not_pooled(tmp_path) -> None:
+    np.savez(tmp_path / "swapped.npz", x=X, y=SWAPPED)
+    trusted = {"path": tmp_path / "swapped.npz", "trusted": True}
+    assert simulate(run_of(classifier()), [(X[:20], Y[:20]), (X[20:40], Y[20:40]), trusted]).history
+
+
 def test_continued_run_is_checked_only_if_it_fits() -> None:
     run = simulate(run_of(classifier()), [(X, Y)] * 2)
     with pytest.raises(ConfigError, match="divided by about 100"):

@@ -143,6 +143,13 @@ def test_regression_finds_a_unit_in_its_inputs_or_its_targets_but_not_a_shift() 
         assert found(REGRESSION, x, targets) is None
 
 
+def test_raw_table_is_found_if_standardizing_fits_but_a_real_gain_with_an_offset_is_not() -> None:
+    x, y = regression_examples()
+    assert "standardized" in found(REGRESSION, x * [30, 0.5, 400] + [80, 7, 1000], y)[1]
+    assert found(REGRESSION, x, y * 10 + 500) is None
+    assert found(REGRESSION, x * 2.5 + [80, 7, 1000], y) is None
+
+
 def test_search_gives_up_each_useless_correction_early_and_can_be_cancelled() -> None:
     chunks = []
     found(FIVE, X, Y, cancelled=lambda: chunks.append(1))
