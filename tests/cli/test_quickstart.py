@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.linear_models import class_examples, classifier
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli import local_fleet
@@ -128,12 +129,28 @@ def test_compare_adds_the_baselines_to_the_report_and_plots_them(directory):
     assert (directory / "fleet" / "comparison.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
+def test_allowed_low_score_lets_contradicted_labels_train_and_is_not_configured_for_good(directory):
+    model = classifier()
+    (directory / "linear.tflite").write_bytes(model.data)
+    (directory / "linear.card").write_bytes(model.card.encode())
+    x, y = class_examples()
+    np.savez(directory / "recordings/Kitchen.npz", x=x, y=y)
+    np.savez(directory / "recordings/bath.npz", x=x, y=(y + 1) % 5)
+    for arguments in (("linear.tflite", "recordings", "--no-pooling"), ()):
+        done = fleetfed(directory, "quickstart", *arguments, "--rounds", "1", "--allow-low-score")
+        assert done.returncode == 0, done.stderr
+        assert not json.loads((directory / "fleet/bath/state/status.json").read_text())["not_ready"]
+    assert "trusted" not in config.read(directory / "fleet/bath/device.toml")["data"]
+    assert "allow_low_score" not in config.read(directory / "fleet/coordinator/coordinator.toml")["rounds"]
+
+
 def test_an_option_that_a_resumed_fleet_would_ignore_is_rejected(directory, capsys):
     assert run(["quickstart", "--epochs", "9"]) == 2
     assert "--epochs applies only to a new fleet" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("setting", ["privacy.epsilom=8", "training.epoch=2", "training=2"])
+@pytest.mark.parametrize("setting", ["privacy.epsilom=8", "training.epoch=2", "training=2", "allow_low_score=true"])
 def test_a_wrong_setting_is_rejected_before_anything_is_written(directory, capsys, setting):
     assert run(["quickstart", "digits", "recordings", "--set", setting]) == 2
     assert setting.partition("=")[0].rpartition(".")[2] in capsys.readouterr().err
