@@ -91,8 +91,9 @@ class _Pool:
     def find_mistake(self, model: Model) -> Mistake | None:
         if len(self._batches) < 2:
             return None
-        x, y = map(np.concatenate, zip(*self._batches, strict=True))
-        data = Dataset(x, y, self._scales, columns=self._columns)
+        inputs = np.concatenate([x for x, _ in self._batches])
+        targets = np.concatenate([y for _, y in self._batches])
+        data = Dataset(inputs, targets, self._scales, columns=self._columns)
         return find_mistake(
             model, data, names=lambda rows: [self._names[row] for row in rows], has_unit=not self._has_pictures
         )

@@ -33,7 +33,7 @@ def name_examples(data: Dataset, indices: Indices, source: Path | None = None) -
 
 def _list_files(directory: Path) -> dict[int, Path]:
     """Return the files by their fingerprints; none if this is not a readable directory."""
-    entries = []
+    entries: list[listing.Entry] = []
     with suppress(OSError):
         entries = list(listing.files(directory))
     return dict(zip(of_records(entries).tolist(), (directory / path for path, _, _ in entries), strict=True))

@@ -35,6 +35,7 @@ def test_simulation_names_the_device_and_the_correction_unless_that_is_allowed()
     assert simulate(run_of(classifier()), data, allow_low_score=True).history
 
 
+@pytest.mark.long_cases
 @pytest.mark.parametrize(
     ("x", "y", "finding"),
     [(X * 100, Y, "divided by about 100"), (X, SWAPPED, r"labels 1 and 3.* on device d-\d+, labeled")],
