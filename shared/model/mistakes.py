@@ -7,19 +7,22 @@ counts as mistaken only if a simple correction makes it fit the model.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import Output
+from fleetfed.shared.model.card import ModelCard, Output
 from fleetfed.shared.system.console import printable
+from fleetfed.shared.wire.metric import Metric, Score
 
 MIN_CONTRADICTED_EXAMPLES: Final = 10
 MIN_EXAMPLES_FOR_UNIT: Final = 50
 """With fewer, single examples decide the loss."""
 MIN_ACCURACY_TO_FIT: Final = 0.75
+_MAX_ERROR_TO_BASELINE_RATIO_TO_FIT: Final = 0.5
 _MIN_CONTRADICTED_EXAMPLES_PER_CLASS: Final = 3
 _MIN_CONTRADICTED_FRACTION_OF_TWO_CLASSES: Final = 0.25
 """It is below a half, because a model may miss most examples of a rare class. Usual false alarms are rarer still."""
@@ -35,24 +38,71 @@ _MIN_LOSS_RATIO_TO_OFFSET: Final = 1.5
 """A correction of single columns must also fit this much better than an offset with the same means."""
 
 
+def may_judge(card: ModelCard, metrics: Mapping[str, object]) -> bool:
+    """Return whether a model arrived trained, or has shown with these scores that it fits the fleet's data.
+
+    On a half-trained model, one of the many corrections often fits by chance.
+    """
+    if card.counts_as_trained:
+        return True
+    if card.metric is Metric.ERROR:
+        error = Score.of(metrics, Metric.ERROR)
+        if error is None or not error.baseline:
+            return False
+        return error.value <= _MAX_ERROR_TO_BASELINE_RATIO_TO_FIT * error.baseline
+    # A model that ignores a rare class has a high plain accuracy.
+    accuracy = Score.of(metrics, Metric.BALANCED_ACCURACY) or Score.of(metrics, Metric.ACCURACY)
+    return accuracy is not None and accuracy.value >= MIN_ACCURACY_TO_FIT and not accuracy.misses_baseline
+
+
 # --- Labels -----------------------------------------------------------------------------------------------------------
 
 
-def find_label_mistake(output: Output, labels: Array, answers: Array) -> str:
-    """Return the correction that makes the labels fit a model's answers, or an empty string.
+class Relabeling(NamedTuple):
+    """A correction of labels.
+
+    Attributes:
+        text: the correction in words.
+        examples: the positions of two examples with different labels that it changes into the model's answer.
+    """
+
+    text: str
+    examples: Array
+
+
+def find_label_mistake(output: Output, labels: Array, answers: Array) -> Relabeling | None:
+    """Return the correction that makes the labels fit a model's answers. A real shift can look exactly the same.
 
     Args:
         output: the model's output.
         labels, answers: class indices of shape (n,).
     """
     if np.count_nonzero(labels != answers) < MIN_CONTRADICTED_EXAMPLES:
-        return ""
+        return None
     if output.classes == 2:
-        return _describe_swaps(output, {0: 1, 1: 0}) if _are_inverted(labels, answers) else ""
-    for offset, word in ((1, "lowered"), (-1, "raised")):
-        if _are_offset(labels, (answers + offset) % output.classes):
-            return f"every label is {word} by one"
-    return _describe_swaps(output, _find_swaps(labels, answers, output.classes))
+        swaps = {0: 1, 1: 0} if _are_inverted(labels, answers) else {}
+    else:
+        for offset, word in ((1, "lowered"), (-1, "raised")):
+            offset_answers = (answers + offset) % output.classes
+            if _are_offset(labels, offset_answers):
+                return Relabeling(f"every label is {word} by one", _two_examples(labels, offset_answers == labels))
+        swaps = _find_swaps(labels, answers, output.classes)
+    if not swaps:
+        return None
+    is_explained = np.array([swaps.get(label) for label in labels.tolist()]) == answers
+    return Relabeling(_describe_swaps(output, swaps), _two_examples(labels, is_explained))
+
+
+def _two_examples(labels: Array, is_explained: Array) -> Array:
+    """Return the position of an explained example for each of the two labels that have the most."""
+    positions = np.flatnonzero(is_explained)
+    _, firsts, counts = np.unique(labels[positions], return_index=True, return_counts=True)
+    return positions[firsts[np.argsort(-counts, kind="stable")[:2]]]
+
+
+def class_name(output: Output, label: int) -> str:
+    """Return a class's printable name, or else its number."""
+    return printable(output.class_names[label]) if output.class_names else str(label)
 
 
 def _are_inverted(labels: Array, answers: Array) -> bool:
@@ -95,15 +145,13 @@ def _is_on_cycle(start: int, successors: dict[int, int]) -> bool:
 
 
 def _describe_swaps(output: Output, swaps: dict[int, int]) -> str:
-    def name(label: int) -> str:
-        return printable(output.class_names[label]) if output.class_names else str(label)
-
+    name = partial(class_name, output)
     changes = []
     for label, correct in swaps.items():
         if swaps[correct] != label:
             changes.append(f"the label {name(label)} becomes {name(correct)}")
         elif label < correct:
-            changes.append(f"the labels {name(label)} and {name(correct)} are swapped")
+            changes.append(f"the labels {name(label)} and {name(correct)} change places")
     return ", and ".join(changes)
 
 
@@ -149,6 +197,11 @@ def find_unit_mistake(
         if (corrected_loss := loss_of(correction, limit)) < limit:
             limit = corrected_loss
             best = correction
+    # Standardizing also undoes any factor, so it is tried only if nothing simpler fits.
+    standardized = _standardized(values) if best.values is values else None
+    if standardized is not None and (corrected_loss := loss_of(standardized, limit)) < limit:
+        limit = corrected_loss
+        best = standardized
     if best.text and best.factor == 1:
         # A change of single columns also moves their means, which may happen to undo a sensor's drift. That move alone
         # then fits as well. After a real mistake it does not, because the columns still have the wrong variation.
@@ -156,8 +209,20 @@ def find_unit_mistake(
         limit *= _MIN_LOSS_RATIO_TO_OFFSET
         if loss_of(Correction(moved), limit) < limit:
             return ""
-    has_numbers = best.text and best.factor == 1 and len(columns) != values.shape[-1]
-    return f"{best.text} (counted from 0)" if has_numbers else best.text
+    return best.text
+
+
+def _standardized(values: Array) -> Correction | None:
+    """Return None unless a column varies more than a sensor's gain explains. Standardizing also undoes a real shift."""
+    if values.ndim < 2:
+        return None
+    rows = values.reshape(-1, values.shape[-1])
+    deviations = rows.std(axis=0, dtype=np.float64)
+    if not deviations.max() > max(_GAIN_FACTORS):
+        return None
+    centered = values - rows.mean(axis=0, dtype=np.float64)
+    text = "each column is standardized to a mean of 0 and a standard deviation of 1"
+    return Correction(centered / np.where(deviations > 0, deviations, 1), text)
 
 
 def _rescaled(values: Array) -> Iterator[Correction]:
@@ -178,10 +243,12 @@ def _by_column(values: Array, names: Sequence[str]) -> Iterator[Correction]:
     def listed(chosen: Sequence[int] | Array, separator: str = ", ") -> str:
         return separator.join(printable(names[i]) if len(names) == count else str(i) for i in chosen)
 
+    hint = "" if len(names) == count else " (counted from 0)"
+
     sizes = np.sqrt(np.square(values.reshape(-1, count), dtype=np.float64).mean(axis=0))
     is_large = sizes > max(_GAIN_FACTORS)
     if is_large.any() and not is_large.all():
-        text = f"these columns are scaled to about 1: {listed(columns[is_large])}"
+        text = f"these columns are scaled to about 1: {listed(columns[is_large])}{hint}"
         yield Correction(values / np.where(is_large, sizes, 1), text)
     for pair in map(list, itertools.combinations(range(count), 2)):
         swapped = values.copy()
@@ -189,7 +256,7 @@ def _by_column(values: Array, names: Sequence[str]) -> Iterator[Correction]:
         # A sensor that was turned by a right angle also swaps two columns, but negates one of them.
         for column in pair:
             yield Correction(np.where(columns == column, -swapped, swapped))
-        yield Correction(swapped, f"the columns {listed(pair, ' and ')} are swapped")
+        yield Correction(swapped, f"the columns {listed(pair, ' and ')} are swapped{hint}")
     for shift in range(1, count):
-        text = f"the columns are put in the order {listed(np.roll(columns, shift))}"
+        text = f"the columns are put in the order {listed(np.roll(columns, shift))}{hint}"
         yield Correction(np.roll(values, shift, axis=-1), text)
