@@ -400,16 +400,15 @@ class Gateway(Service):
 
     # --- Connections ---------------------------------------------------------------------------------------------
 
-    async def _on_site_connected(self, session_present: bool) -> None:
+    async def _on_site_connected(self) -> None:
         self._announcer.announce_to_site()
         self.update_status()
         if not self._announcer.site_connected.is_set():
             self._await_members()
             self._announcer.site_connected.set()
         else:
-            if not session_present:
-                self._handle(ev.BrokerRestarted())
             self._await_reconnects()
+        self._handle(ev.SiteAnnounced())
 
     async def _on_site_lost(self, reason: str) -> None:
         self.update_status()
@@ -426,7 +425,7 @@ class Gateway(Service):
         awake = 0 if self.idle_watch is None else now + self.idle_watch.wait_ms
         self._handle(ev.SiteConnected(now + round(1000 * self.config.limits.settle), awake))
 
-    async def _on_upstream_connected(self, session_present: bool) -> None:
+    async def _on_upstream_connected(self) -> None:
         # A gateway is ready once it can serve its site, so that no round waits for one that cannot.
         await self._announcer.site_connected.wait()
         self._announcer.announce_upstream()
@@ -434,9 +433,9 @@ class Gateway(Service):
         self._handle(ev.UpstreamConnected())
         self.set_connected(True)
 
-    async def _on_both_connected(self, session_present: bool) -> None:
-        await self._on_site_connected(session_present)
-        await self._on_upstream_connected(session_present)
+    async def _on_both_connected(self) -> None:
+        await self._on_site_connected()
+        await self._on_upstream_connected()
 
     async def _follow_parent(self) -> None:
         def has_parent() -> bool:

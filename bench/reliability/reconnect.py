@@ -102,7 +102,7 @@ class Device:
         self._requests.add(task := asyncio.create_task(request()))
         task.add_done_callback(self._requests.discard)
 
-    async def _on_connect(self, session_present: bool) -> None:
+    async def _on_connect(self) -> None:
         self._bulletin.deliver_again()
         self._counts["connected"] += 1
         self._announce()

@@ -261,7 +261,7 @@ class DeviceSession:
             await probe(self._session)
             self._events.put(LinkProbed(sent))
 
-    async def _on_connect(self, session_present: bool) -> None:
+    async def _on_connect(self) -> None:
         self._events.put(ConnectionOpened())
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:

@@ -250,7 +250,7 @@ class GatewayReceiver:
         match topic.verb:
             case Verb.STATE:
                 presence = self._server.presence(topic, payload, live=live)
-                self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence))
+                self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence, live=live))
             case Verb.UPDATE if update := parse_result_request(payload):
                 self._executor.send_results(member, update)
             case Verb.UPDATE:

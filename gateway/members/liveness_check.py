@@ -1,11 +1,14 @@
-"""Find the members that went offline while their broker was down. A restarted broker sends no wills. No I/O."""
+"""Find the members that went offline while their broker was down. A restarted broker sends no wills. No I/O.
+
+A client cannot tell whether its broker has restarted, so every connection begins a check.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 from fleetfed.shared.clock import Milliseconds
+from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
 LIVENESS_TIMEOUT_MS: Final = 180_000
@@ -18,33 +21,35 @@ class LivenessCheck:
     """Tracks which members have repeated their presence.
 
     Attributes:
-        due: when to call `take_silent`, in unix milliseconds; None if no check is running.
+        due: when to call `take_due`, in unix milliseconds; None if no check is running.
     """
 
     def __init__(self) -> None:
         self.due: Milliseconds | None = None
         self._heard: set[MemberKey] = set()
-        self._silent: set[MemberKey] = set()
 
-    def interrupt(self) -> None:
-        """Start collecting presences anew, since some may arrive before the gateway learns of a broker restart."""
+    def start(self, now: Milliseconds) -> None:
+        """Expect a presence from each connected member."""
         self._heard.clear()
-
-    def start(self, connected: Iterable[MemberKey], now: Milliseconds) -> None:
-        """Expect a presence from each member that was connected."""
-        self._silent = set(connected) - self._heard
         self.due = now + LIVENESS_TIMEOUT_MS
 
-    def record_presence(self, member: MemberKey) -> None:
-        """Record a presence."""
-        self._heard.add(member)
-        self._silent.discard(member)
-
-    def take_silent(self, now: Milliseconds) -> set[MemberKey]:
-        """End a check that is due, and return the members that have not repeated their presence."""
-        if self.due is None or now < self.due:
-            return set()
-        silent = self._silent
-        self._silent = set()
+    def cancel(self) -> None:
+        """End the check without a result, because no presence can arrive while the gateway has no connection."""
         self.due = None
-        return silent
+
+    def record_presence(self, member: MemberKey, presence: Presence | None, *, live: bool) -> None:
+        """Record a presence. A retained copy proves nothing, because the broker may have loaded it from an old save."""
+        # A device that cannot train also leaves `NOT_READY` behind when it stops, so that operators see its problem.
+        if self.due is not None and presence is not None and (live or presence.state is MemberState.NOT_READY):
+            self._heard.add(member)
+
+    def take_due(self, now: Milliseconds) -> bool:
+        """End the check if it is due, and return whether it was."""
+        if self.due is None or now < self.due:
+            return False
+        self.due = None
+        return True
+
+    def has_heard(self, member: MemberKey) -> bool:
+        """Return whether a member has repeated its presence during the last check."""
+        return member in self._heard

@@ -4,10 +4,11 @@ Rules:
 
 - `RetainedMessages.put` sets a topic's retained message, with or without a connection. While connected, every message
   that the broker is not known to hold is published, in the order of the calls.
-- An acknowledged message counts as held until the broker may have lost it. That is the case if the broker has not kept
-  the session, or if the connection breaks within `BROKER_SAVE_SECONDS` of the acknowledgment. By MQTT 5 section 4.3.2,
-  a PUBACK makes the broker responsible for the message, but Mosquitto writes to disk only periodically. If it is
-  killed, it restarts with its state and sessions from some seconds earlier.
+- An acknowledged message counts as held until the connection is lost. Retained messages are not part of an MQTT
+  session, so a kept session proves nothing about them. A broker can restart from an old save, and a connection that
+  broke before its CONNACK leaves a session at a broker that has lost everything.
+- Chunks are too large for that, and members ask for those that they miss. They are published again only if the broker
+  has not kept the session, or if the connection breaks within `BROKER_SAVE_SECONDS` of the acknowledgment.
 - A new process does not know what the broker holds, and publishes everything once.
 - A message that the broker rejects is retried every `REJECTED_RETRY_SECONDS`, since the access list may change. A
   message that exceeds a quota is retried within seconds.
@@ -27,11 +28,12 @@ from typing import Final, Protocol
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.quota import retry_pause
+from fleetfed.shared.wire.topics import is_chunk
 
 _log = logging.getLogger(__name__)
 
 BROKER_SAVE_SECONDS: Final = 10.0
-"""The time that a broker needs to persist an acknowledged message: its save interval, plus time for a slow disk."""
+"""A broker that is killed is likely to lose a chunk that it acknowledged within this time."""
 REJECTED_RETRY_SECONDS: Final = 60.0
 _MAX_MESSAGES_IN_FLIGHT: Final = 8
 """A higher limit would keep more model chunks in memory, and delay the messages that are not retained."""
@@ -110,7 +112,7 @@ class RetainedMessages:
         self._changed.set()
 
     def assume_all_lost(self) -> None:
-        """Record that the broker did not keep the client's session, and may have lost all retained messages."""
+        """Record that the broker did not keep the client's session, so that it has probably lost the chunks too."""
         for message in self._messages.values():
             message.acknowledged_at = None
 
@@ -141,8 +143,9 @@ class RetainedMessages:
         """
         self._online = False
         now = self._clock()
-        for message in self._messages.values():
-            if message.acknowledged_at is not None and now - message.acknowledged_at <= BROKER_SAVE_SECONDS:
+        for topic, message in self._messages.items():
+            is_recent = message.acknowledged_at is not None and now - message.acknowledged_at <= BROKER_SAVE_SECONDS
+            if is_recent or not is_chunk(topic):
                 message.acknowledged_at = None
         if will is not None:
             self._forget(will)
@@ -251,9 +254,9 @@ class RetainedMessages:
         if topic in self._rejected_topics:
             self._rejected_topics.discard(topic)
             _log.info("the broker now accepts %s", topic)
-        if empty:
+        if empty and is_chunk(topic):
             self._cleared.append((topic, message))
-        # A cleared topic needs no more tracking once the broker has had time to persist the empty message.
+        # A cleared chunk needs no more tracking once the broker has had time to persist the empty message.
         while (
             self._cleared and (self._cleared[0][1].acknowledged_at or 0) < message.acknowledged_at - BROKER_SAVE_SECONDS
         ):

@@ -241,9 +241,9 @@ class SharedConnection:
         for task in self.tasks.values():
             task.on_trouble()
 
-    async def _on_connect(self, session_present: bool) -> None:
+    async def _on_connect(self) -> None:
         for task in self.tasks.values():
-            await task.deliver(partial(task.on_connect, session_present))
+            await task.deliver(task.on_connect)
 
     async def _on_disconnect(self, reason: str) -> None:
         for task in self.tasks.values():

@@ -103,7 +103,7 @@ class WaitingService(Service):
                 will=WillMessage(topic=uplink.topic, payload=self._presence.will, qos=1, retain=True),
             )
 
-    async def _announce(self, task: str, topic: str, session_present: bool) -> None:
+    async def _announce(self, task: str, topic: str) -> None:
         self._sessions[task].retain(topic, self._presence.ready())
 
     def make_task(self, name: str) -> Self:

@@ -162,6 +162,8 @@ def _check_retained(world: World) -> None:
             ]
             payloads = [message and message.payload for message in said]
             assert payloads[0] == payloads[1], f"{name} has not passed on {what}"
+        retained = world.network.broker(gateway.gateway._below.config.port).retained
+        assert below.broadcast(Broadcast.TRUST) in retained, f"the site of {name} has no trust metadata"
 
 
 def _check_current(world: World) -> None:

@@ -126,7 +126,24 @@ class Forgets(Choice):
     NOTHING = "nothing"
     SECONDS = "seconds"
     """What came in the last seconds, and what it had queued; its clients find their sessions all the same."""
+    SINCE_SAVE = "since save"
+    """The same, but for all that came after `BrokerSaves`. Older retained messages return."""
     EVERYTHING = "everything"
+
+
+@dataclass(frozen=True)
+class BrokerSaves:
+    """A broker writes its retained messages to disk."""
+
+    broker: int
+
+
+@dataclass(frozen=True)
+class LoseConnack:
+    """A member's next connection to a broker breaks before its CONNACK. The one after it finds a session."""
+
+    member: str
+    broker: int
 
 
 @dataclass(frozen=True)
@@ -262,6 +279,8 @@ Op = (
     | CrashCoordinator
     | Restart
     | BrokerCrash
+    | BrokerSaves
+    | LoseConnack
     | BrokerStops
     | BrokerStarts
     | Duplicate
@@ -324,6 +343,8 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
         st.builds(Restart, members),
         st.builds(BrokerCrash, st.integers(0, 1), st.booleans()),
         st.builds(BrokerStops, st.integers(0, 1), st.sampled_from(Forgets)),
+        st.builds(BrokerSaves, st.integers(0, 1)),
+        st.builds(LoseConnack, members, st.integers(0, 1)),
         st.builds(BrokerStarts, st.integers(0, 1)),
         st.builds(Duplicate, members, st.integers(0, 20)),
         st.builds(ReplayOld, messages),

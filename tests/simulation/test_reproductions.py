@@ -11,12 +11,16 @@ import pytest
 from fleetfed.cloud_coordinator.coordinator.round.stages import Rounds
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.gateway.engine.executor import InstructionExecutor
+from fleetfed.gateway.members.liveness_check import LIVENESS_TIMEOUT_MS
 from fleetfed.gateway.round.saved_round import RoundState
+from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.topics import MemberKind
 from tests.simulation.ops import (
     AbortRound,
     AdvanceTime,
     After,
     BrokerCrash,
+    BrokerSaves,
     BrokerStarts,
     BrokerStops,
     Corrupt,
@@ -109,6 +113,28 @@ def test_device_revoked_during_a_site_broker_outage_is_excluded(forgets: Forgets
 def test_round_counts_all_devices_after_the_broker_loses_acknowledged_messages() -> None:
     steps = (StartRound(), DeliverAll(), BrokerStops(1, Forgets.SECONDS), BrokerStarts(1), DeliverAll())
     assert play(*steps) == {1: 5}
+
+
+@pytest.mark.parametrize("gateway_too", [False, True])
+def test_only_members_that_died_with_a_broker_are_lost_after_it_loads_an_old_save(gateway_too: bool) -> None:
+    with world() as made:
+        made.run([BrokerSaves(1), BrokerStops(1, Forgets.SINCE_SAVE), CrashDevice(1)])
+        made.run([CrashGateway(1), Restart("g-1")] if gateway_too else [])
+        made.run([BrokerStarts(1), *[AdvanceTime(30_000), DeliverAll()] * 2, AdvanceTime(LIVENESS_TIMEOUT_MS)])
+        members = made.gateways["g-1"].machine.members
+        assert members.state(MemberKind.DEVICE, "d-1") is MemberState.LOST
+        assert members.state(MemberKind.DEVICE, "d-2") is MemberState.READY
+        assert members.state(MemberKind.GATEWAY, "g-2") is MemberState.READY
+        made.finish()
+
+
+def test_coordinator_confirms_only_the_gateways_that_survived_a_broker_restart() -> None:
+    with world() as made:
+        made.run([BrokerSaves(0), BrokerStops(0, Forgets.SINCE_SAVE), CrashGateway(3), BrokerStarts(0)])
+        made.run([AdvanceTime(30_000), DeliverAll()] * 2)
+        fleet = made.coordinator.coordinator.fleet
+        assert [name for name in ("g-1", "g-3") if fleet.confirmed_presence(name)] == ["g-1"]
+        made.finish()
 
 
 def test_gateway_restarted_after_its_parent_proposed_accepts_no_updates() -> None:

@@ -36,6 +36,8 @@ from tests.simulation.ops import (
     AbortRound,
     AdvanceTime,
     After,
+    BrokerCrash,
+    BrokerSaves,
     BrokerStops,
     CrashCoordinator,
     CrashDevice,
@@ -43,10 +45,14 @@ from tests.simulation.ops import (
     Deliver,
     DeliverAll,
     DeviceTrains,
+    Forgets,
+    LoseConnack,
     LoseReveals,
     Op,
+    Promote,
     Restart,
     RevokeDevice,
+    RollBack,
     SleepDevice,
     StartRound,
     all_train,
@@ -151,6 +157,17 @@ def _retained_once() -> AbstractContextManager[Any]:
             put(self, topic, *arguments, **named)
 
     return mock.patch.object(RetainedMessages, "put", attempt)
+
+
+def _kept_session_trusted() -> AbstractContextManager[Any]:
+    return mock.patch("fleetfed.shared.mqtt.retained.is_chunk", return_value=True)
+
+
+def _rollback_while_off(*restart: Op) -> tuple[Setting, tuple[Op, ...]]:
+    """A device sleeps through a rollback, and its broker restarts well after that."""
+    settle = (DeliverAll(), AdvanceTime(15_000), DeliverAll())
+    released = (Promote(1), *settle, StartRound(), DeliverAll(), *all_train(), *settle, Promote(2), *settle)
+    return PLAIN, (*released, SleepDevice(1), *settle, BrokerSaves(1), RollBack(), *settle, *settle, *restart)
 
 
 # --- In rounds of masked updates -------------------------------------------------------------------------------------
@@ -282,6 +299,14 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     "a retained message is dropped while its broker is away": (
         _retained_once,
         _open_round(BrokerStops(1), AbortRound(), DeliverAll()),
+    ),
+    "a kept session is trusted after a lost CONNACK": (
+        _kept_session_trusted,
+        _rollback_while_off(LoseConnack("g-1", 1), BrokerCrash(1, lose=True)),
+    ),
+    "a kept session is trusted after a restart from an old save": (
+        _kept_session_trusted,
+        _rollback_while_off(BrokerStops(1, Forgets.SINCE_SAVE)),
     ),
     "the commit of a masked round is not stored": (_fact_not_stored("commit"), _round(SECURE, 73, _G3_DIES, seed=73)),
     "the coordinator's commit is not stored": (_commits_forgotten, _round(SECURE, 50, _COORDINATOR_DIES)),

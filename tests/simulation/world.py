@@ -9,7 +9,8 @@ A failure is:
 
 - a coordinate of a sum that is neither 0 nor the limit; or one that is not 0 for whom the round's commits do not have,
   or 0 for whom they have;
-- at the end, a site whose broker does not retain the plan, manifest or revocation list of the tier above;
+- at the end, a site whose broker does not retain the plan, manifest or revocation list of the tier above, or
+  has no trust metadata;
 - at the end, a member that is not connected, or lacks the coordinator's policy, revocations or release;
 - a device that was told "accepted" by a gateway whose part of the round is in the sum, but is not in it, unless the
   commit names it with a reason;
@@ -363,6 +364,12 @@ class World:
                 stopped.crash(lose=forgets is ops.Forgets.EVERYTHING)
                 if forgets is ops.Forgets.SECONDS:
                     stopped.forget_seconds()
+                elif forgets is ops.Forgets.SINCE_SAVE:
+                    stopped.load_save()
+            case ops.BrokerSaves(broker):
+                self.network.broker((CLOUD, WEST)[broker]).save()
+            case ops.LoseConnack(member, broker):
+                self.network.broker((CLOUD, WEST)[broker]).loses_connack_of.add(member)
             case ops.BrokerStarts(broker):
                 self.network.broker((CLOUD, WEST)[broker]).up = True
             case ops.PartitionSite(gateway):

@@ -73,10 +73,15 @@ class KnownFleet:
         self._list_serials: dict[str, int] = {}
         self._expelled: set[str] = set()
         self._heard: set[str] = set()
-        self._unconfirmed: set[str] = set()
+        self._awaits_presences = False
 
-    def update_presence(self, gateway: str, presence: Presence | None, *, now: Milliseconds = 0) -> bool:
-        """Record a gateway's presence, None for a cleared one; return whether anything changed."""
+    def update_presence(
+        self, gateway: str, presence: Presence | None, *, now: Milliseconds = 0, live: bool = True
+    ) -> bool:
+        """Record a gateway's presence, None for a cleared one; return whether anything changed.
+
+        Only a ``live`` presence shows that the gateway runs. The broker's retained copy may be from an old save.
+        """
         self.report_changes += 1
         previous = self.presences.get(gateway)
         if presence is None:
@@ -87,32 +92,31 @@ class KnownFleet:
             return False
         if presence.is_stale_will(previous):
             return False
-        was_confirmed = gateway not in self._unconfirmed
-        self._heard.add(gateway)
-        self._unconfirmed.discard(gateway)
+        is_first_sign = live and self._is_silent(gateway)
+        if live:
+            self._heard.add(gateway)
         if presence == previous:
-            return not was_confirmed
+            return is_first_sign
         self.presences[gateway] = presence
         self._identity_conflicts[gateway] = self._identity_conflicts.get(gateway, IdentityConflict()).record(
             presence.session, now
         )
         return True
 
-    def connection_lost(self) -> None:
-        """Start collecting presences anew, since some may arrive before the coordinator learns of a broker restart."""
+    def await_presences(self) -> None:
+        """Expect each ready gateway to repeat its presence. The broker may have restarted, and then sent no wills."""
         self._heard.clear()
-
-    def broker_restarted(self) -> None:
-        """Expect each ready gateway to repeat its presence, because a restarted broker sends no wills."""
-        ready = {name for name, presence in self.presences.items() if presence.state is MemberState.READY}
-        self._unconfirmed = ready - self._heard
+        self._awaits_presences = True
         self.report_changes += 1
 
     def confirmed_presence(self, gateway: str) -> Presence | None:
-        """Return a gateway's presence; None if it has none, is revoked, or has not returned to a restarted broker."""
-        if gateway in self._unconfirmed or gateway in self._expelled:
-            return None
-        return self.presences.get(gateway)
+        """Return a gateway's presence; None if it has none, is revoked, or has yet to repeat that it is ready."""
+        presence = self.presences.get(gateway)
+        is_unconfirmed = presence is not None and presence.state is MemberState.READY and self._is_silent(gateway)
+        return None if is_unconfirmed or gateway in self._expelled else presence
+
+    def _is_silent(self, gateway: str) -> bool:
+        return self._awaits_presences and gateway not in self._heard
 
     def direct_places(self) -> list[SitePlace]:
         """Return the site that each direct gateway has proved with its certificate."""

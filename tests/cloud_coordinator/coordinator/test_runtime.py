@@ -90,8 +90,7 @@ class LiveGateway:
         await eventually(lambda: sum(digest == key for digest, _ in self.chunks) == len(wanted))
         return unwrap(manifest.full, b"".join(self.chunks[key, i] for i in range(len(wanted))))
 
-    async def _hello(self, session_present: bool) -> None:
-        del session_present
+    async def _hello(self) -> None:
         await self.say(Verb.STATE, self.script.presence(now=unix_ms()), retain=True)
         await self.say(Verb.DEVICE_COUNT, self.script.device_count(now=unix_ms()), retain=True)
         await self.say(Verb.DEVICES, self.script.listed(now=unix_ms()), retain=True)
@@ -245,9 +244,9 @@ async def test_a_coordinator_that_the_acl_includes_late_still_continues_from_the
         broker.acl_file.write_text(text)
         broker.reload()
 
-    async def list_and_announce(self: Runtime, session_present: bool) -> None:
+    async def list_and_announce(self: Runtime) -> None:
         set_acl(everything)
-        await announce(self, session_present)
+        await announce(self)
 
     everything, announce = "topic readwrite #\n", Runtime._on_connect
     broker = mosquitto_broker(tls=False, acl=everything)

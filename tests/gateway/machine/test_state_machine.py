@@ -617,16 +617,27 @@ def test_site_whose_sums_keep_falling_short_stops_inviting_its_devices(fifth: st
 
 
 def test_device_that_went_off_with_the_broker_becomes_lost() -> None:
-    site = Site("early", "late", "off")
+    site = Site("back", "off")
     site.say("asleep", MemberState.SLEEPING)
     site.machine.handle(ev.SiteInterrupted(T0), T0)
-    site.say("early", MemberState.READY)
-    site.machine.handle(ev.BrokerRestarted(), T0)
-    site.say("late", MemberState.READY)
+    site.machine.handle(ev.SiteAnnounced(), T0)
+    site.say("back", MemberState.READY)
+    # The broker has loaded these from an old save.
+    for name, state in (("off", MemberState.READY), ("gone", MemberState.READY), ("stopped", MemberState.NOT_READY)):
+        saved = Presence(state=state, session=1)
+        site.machine.handle(ev.PresenceArrived(kind=MemberKind.DEVICE, member=name, presence=saved, live=False), T0)
     site.machine.handle(TimerFired(), T0 + LIVENESS_TIMEOUT_MS - 1)
     assert site.machine.next_deadline() == T0 + LIVENESS_TIMEOUT_MS
     site.machine.handle(TimerFired(), T0 + LIVENESS_TIMEOUT_MS)
-    assert [name for name, each in site.machine.members.devices() if each.state is MemberState.LOST] == ["off"]
+    assert {name for name, each in site.machine.members.devices() if each.state is MemberState.LOST} == {"off", "gone"}
+
+
+def test_no_device_becomes_lost_while_the_gateway_cannot_hear_it() -> None:
+    site = Site("d-1")
+    site.machine.handle(ev.SiteAnnounced(), T0)
+    site.machine.handle(ev.SiteInterrupted(T0), T0)
+    site.machine.handle(TimerFired(), T0 + LIVENESS_TIMEOUT_MS)
+    assert site.machine.members.state(MemberKind.DEVICE, "d-1") is MemberState.READY
 
 
 def test_progress_includes_the_lost_devices_that_the_cohort_needs() -> None:

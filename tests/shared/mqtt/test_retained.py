@@ -18,6 +18,11 @@ from fleetfed.shared.errors import StorageError
 from fleetfed.shared.mqtt import retained
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.retained import BROKER_SAVE_SECONDS, RetainedMessages
+from fleetfed.shared.wire.topics import SiteTopics
+
+
+def chunk(index: int) -> str:
+    return SiteTopics("acme", "north").blob(bytes(32), index)
 
 
 class Broker:
@@ -90,26 +95,29 @@ async def test_unacknowledged_retained_message_is_republished_on_reconnect() -> 
         assert broker.kept == {"plan": b"7"}
 
 
-async def test_retained_message_persisted_by_the_broker_is_not_republished() -> None:
+async def test_lost_connection_republishes_everything_but_old_chunks() -> None:
     broker = Broker()
     async with client(broker) as messages:
         messages.put("trust", b"1")
+        messages.put("removed", b"")
+        # The messages of several tasks are bundled by a function, as chunks are read by one.
+        messages.put("devices", lambda: b"bundle")
+        messages.put(chunk(0), lambda: b"old")
         await messages.wait_published()
         broker.now += BROKER_SAVE_SECONDS + 1
-        messages.put("plan", b"7")
+        messages.put(chunk(1), lambda: b"recent")
         await messages.wait_published()
         messages.lost()
         broker.heard.clear()
         messages.connected()
         await messages.wait_published()
-        # The broker may not have written this one to its disk before it was killed.
-        assert broker.heard == [("plan", b"7")]
+        assert broker.heard == [("trust", b"1"), ("removed", b""), ("devices", b"bundle"), (chunk(1), b"recent")]
 
 
 async def test_all_retained_messages_are_republished_after_session_loss() -> None:
     broker = Broker()
     async with client(broker) as messages:
-        messages.put("blob/0", lambda: b"large")
+        messages.put(chunk(0), lambda: b"large")
         messages.put("plan", b"7")
         await messages.wait_published()
         broker.now += BROKER_SAVE_SECONDS + 1
@@ -120,7 +128,7 @@ async def test_all_retained_messages_are_republished_after_session_loss() -> Non
         messages.lost()
         messages.connected()
         await messages.wait_published()
-        assert broker.heard == [("plan", b"7"), ("blob/0", b"large")]
+        assert broker.heard == [("plan", b"7"), (chunk(0), b"large")]
 
 
 async def test_retained_message_on_the_will_topic_is_not_republished() -> None:
@@ -201,7 +209,7 @@ async def test_cleared_topics_are_evicted_after_the_broker_persistence_interval(
     async with client(broker) as messages:
         for number in range(100):
             broker.now += 1
-            messages.put(f"blob/{number}", b"")
+            messages.put(chunk(number), b"")
             await messages.wait_published()
         assert len(messages._messages) <= BROKER_SAVE_SECONDS + 2
 
@@ -230,7 +238,7 @@ async def test_done_callback_is_skipped_for_a_superseded_message() -> None:
 _STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("put"), st.sampled_from("abc"), st.integers(0, 3)),
-        st.tuples(st.sampled_from(["break", "connect", "crash", "lose", "rest", "wait"])),
+        st.tuples(st.sampled_from(["break", "connect", "crash", "lose", "rest", "wait", "save"])),
     ),
     max_size=40,
 )
@@ -250,6 +258,7 @@ def test_broker_converges_to_the_latest_retained_messages_after_any_failures(ste
                     case ("wait",):
                         await rest()
                         broker.now += BROKER_SAVE_SECONDS + 1
+                    case ("save",):
                         saved = dict(broker.kept)
                     case ("rest",):
                         await rest()
@@ -263,8 +272,8 @@ def test_broker_converges_to_the_latest_retained_messages_after_any_failures(ste
                             # It is back as it was when it last wrote.
                             broker.kept = dict(saved)
                         elif how == "lose":
+                            # The client is not told, as after a lost CONNACK.
                             broker.kept, saved = {}, {}
-                            messages.assume_all_lost()
             broker.up = True
             messages.connected()
             await messages.wait_published()

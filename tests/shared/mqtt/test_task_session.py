@@ -33,7 +33,7 @@ class Member:
                 task=task,
                 connection=connection,
                 subscriptions=filters,
-                on_connect=lambda _: asyncio.sleep(0),
+                on_connect=lambda: asyncio.sleep(0),
                 on_message=self._handler(task),
                 on_disconnect=lambda _: asyncio.sleep(0),
                 will=None if filters else WillMessage(topic=STATE, payload=f"lost {task}".encode(), qos=1, retain=True),

@@ -58,8 +58,8 @@ class Peer:
         async with self.changed:
             self.changed.notify_all()
 
-    async def _connect(self, session_present: bool) -> None:
-        self.connects.append(session_present)
+    async def _connect(self) -> None:
+        self.connects.append(self.session._connection.session_present)
         if self._will is not None and self._presence:
             self.session.retain(self._will.topic, self._presence)
         await self._note()

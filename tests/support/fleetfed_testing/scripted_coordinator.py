@@ -49,8 +49,7 @@ class Scripted:
         )
         self.births = False
 
-    async def _on_connect(self, session_present: bool) -> None:
-        del session_present
+    async def _on_connect(self) -> None:
         if self.births:
             await self.say(Broadcast.NODE, codec.encode(Presence(state=MemberState.READY, session=1)))
 

@@ -104,11 +104,13 @@ async def test_last_contact_of_a_quiet_site_survives_a_crash(tree: SiteTree) -> 
 
 async def test_site_that_does_not_return_to_a_restarted_broker_is_down(tree: SiteTree) -> None:
     fleet = tree.world.coordinator.fleet
-    fleet.connection_lost()
-    await tree.announce("north", READY)
-    fleet.broker_restarted()
+    saved = dict(fleet.presences)
+    fleet.await_presences()
+    for gateway, presence in saved.items():
+        # A broker that has loaded an old save still retains the presence of a gateway that is gone.
+        fleet.update_presence(gateway, presence, live=gateway != "g-west")
     assert await tree.states() == {"west": "down"}
-    await tree.announce("west", READY)
+    assert fleet.update_presence("g-west", saved["g-west"])
     assert await tree.states() == {}
 
 
