@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import socket
 import subprocess
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from fleetfed_testing.brokers import free_port
+from fleetfed_testing.monitored_fleet import small_disk
 from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.broker import apparmor, service
 from fleetfed.broker.service import BrokerService, BrokerServiceConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system.files import DISK
 from fleetfed.shared.trust.identity import KEY_FILE
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.hub import LOCKED_OUT_FILE, OTHER_SITES_FILE, SERVED_SITES_FILE, HubReply
@@ -49,6 +54,7 @@ class Site:
         monkeypatch.setattr(service, "find_mosquitto", lambda: program)
         monkeypatch.setattr(service, "probe_version", lambda: (2, 0, 11))
         monkeypatch.setattr(service, "_STOP_TIMEOUT_SECONDS", 0.05)
+        monkeypatch.setattr(service, "_WRITE_RETRY_SECONDS", 0.0)
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
         deadline = time.monotonic() + PATIENCE
@@ -198,6 +204,70 @@ def test_lockout_that_changed_while_the_service_was_down_restarts_mosquitto(
     with mock.patch.object(subprocess, "Popen", wraps=subprocess.Popen) as starts:
         site.run_until(answer_once_mosquitto_runs)
     assert starts.call_count == 1 + restarts
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", [{}, {LOCKED_OUT_FILE: b"d-1"}, {"ca.pem": b"new"}], ids=["list", "lockout", "CA"])
+def test_full_disk_neither_stops_mosquitto_nor_loses_the_new_files(
+    site: Site, monkeypatch: pytest.MonkeyPatch, change: dict[str, bytes]
+) -> None:
+    def write_unless_full(path: Path, *parts: bytes, mode: int) -> None:
+        # The first files of an installation still fit.
+        if is_full and ".pem" not in path.name:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        write(path, *parts, mode=mode)
+
+    def installed() -> dict[str, bytes]:
+        return {name: (site.state / name).read_bytes() for name in old}
+
+    def reports_the_disk() -> bool:
+        if site.loading():
+            site.files = new
+        return site.problem().endswith(str(site.state)) and site.files == new
+
+    def free_space_once_reported() -> bool:
+        nonlocal is_full
+        is_full = is_full and not reports_the_disk()
+        return not is_full and not site.problem()
+
+    old = files_of(b"hub") | {LOCKED_OUT_FILE: b""}
+    new = old | {"crl.pem": b"new", "acl": b"new"} | change
+    is_full = False
+    write = DISK.write
+    monkeypatch.setattr(DISK, "write", write_unless_full)
+    (site.path / "mosquitto").write_text(BUSY_MOSQUITTO.replace("TERM", "TERM HUP"))
+    monkeypatch.setattr(BrokerService, "_port_is_open", lambda self: self._mosquitto is not None and site.loading())
+    site.files = old
+    site.run_until(site.loading)
+
+    # The service restarts on the full disk, and then gets new files.
+    is_full = True
+    site.files = {}
+    (site.path / "loading").unlink()
+    with mock.patch.object(subprocess, "Popen", wraps=subprocess.Popen) as starts:
+        site.run_until(reports_the_disk)
+    assert starts.call_count == 1
+    assert installed() == old
+    assert not list(site.state.glob(".*"))
+
+    site.run_until(free_space_once_reported)
+    assert installed() == new
+
+
+@pytest.mark.long
+def test_status_on_a_really_full_disk_names_the_problem(site: Site) -> None:
+    def fill_the_disk() -> bool:
+        if site.loading() and not filler.exists():
+            with suppress(OSError):
+                filler.write_bytes(bytes(32 << 20))
+            site.files = files_of(b"new")
+        return os.strerror(errno.ENOSPC) in site.problem()
+
+    filler = site.state / "filler"
+    site.files = files_of(b"hub")
+    with small_disk(site.state):
+        site.run_until(fill_the_disk)
+        assert (site.state / "ca.pem").read_bytes() == b"hub"
 
 
 def test_status_and_log_repeat_the_error_of_a_real_mosquitto(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
