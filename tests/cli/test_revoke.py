@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.brokers import free_port
+from fleetfed_testing.command_line import Shell
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.joined_hub import JoinedHub, key_files
 
+from fleetfed.cli import control
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.admissions import read_moves
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.coordinator.control import fleet
+from fleetfed.sdk.client import trust_exchange
+from fleetfed.sdk.client.control import OperatorConfig
+
+LOAD_CONFIG = OperatorConfig.load
 
 
 def everything(hub: JoinedHub) -> object:
@@ -143,3 +152,39 @@ def test_full_list_fails_a_revocation_and_a_move_before_anything_changes(
     for line in ("revoke g-north --check", "revoke g-north", "move d-1 --site north"):
         assert "do not fit" in hub.fails(line)
     assert everything(hub) == before
+
+
+def lose_the_keys() -> None:
+    Path("keys/identities/operator").rename("own")
+    Path("keys").rename("away")
+    Path("operator.toml").write_text(Path("operator.toml").read_text().replace("keys/identities/operator", "own"))
+
+
+@pytest.mark.long
+async def test_undo_lifts_only_the_quarantine_that_the_lockout_set(
+    hub: JoinedHub, world: World, shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reasons() -> dict[str, str]:
+        return {device: entry.reason for device, entry in world.coordinator.quarantine.devices.items()}
+
+    monkeypatch.setattr(OperatorConfig, "load", LOAD_CONFIG)
+    monkeypatch.setattr(trust_exchange, "ControlClient", control.ControlClient)
+    for name in "abcde":
+        await shell(f"join {await asyncio.to_thread(hub.invite, f'--id d-{name}')} --dir {name} --hardware {name}")
+    await asyncio.to_thread(lose_the_keys)
+    await shell("fleet withdraw d-c --no-revoke")
+    await shell("fleet quarantine d-d --reason rusty")
+    before = reasons()
+    await shell("revoke d-a d-b d-c d-d d-e")
+
+    # The list shows only the first two devices, and d-e never comes into view.
+    with monkeypatch.context() as short_list:
+        for module in (fleet, trust_exchange):
+            short_list.setattr(module, "MAX_LISTED_QUARANTINES", 2)
+        printed = await shell("revoke --undo d-a d-b d-c d-d d-e")
+    assert reasons().keys() == {"d-c", "d-d", "d-e"}
+    assert "The quarantine of d-d stays. Its reason is: rusty." in printed
+    assert [f"unquarantine d-{name}" in printed for name in "abcde"] == [False, False, True, True, True]
+
+    await shell("revoke --undo d-c d-d d-e")
+    assert reasons() == before

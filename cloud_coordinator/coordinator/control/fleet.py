@@ -20,6 +20,7 @@ from fleetfed.shared import schema
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import (
+    MAX_LISTED_QUARANTINES,
     DeviceDetails,
     DevicePage,
     GatewayDetails,
@@ -79,7 +80,7 @@ class FleetCommands:
         )
 
     def _quarantine_rows(self) -> tuple[QuarantineRow, ...]:
-        entries = sorted(self.quarantine.devices.items())[: report.MAX_PAGE_ROWS]
+        entries = sorted(self.quarantine.devices.items())[:MAX_LISTED_QUARANTINES]
         return tuple(
             QuarantineRow(device=device, reason=entry.reason, since=entry.since, round=entry.round, by=entry.by)
             for device, entry in entries
