@@ -440,6 +440,8 @@ def _read(path: Path) -> str:
         return path.read_text("utf-8-sig", errors="replace")
     except FileNotFoundError:
         raise ConfigError(f"{path} does not exist yet. Start the device with `fleetfed-device run`") from None
+    except PermissionError as error:
+        raise ConfigError(f"{path}: {error.strerror}. Run this command as the device's user") from None
 
 
 def _report_health(path: Path) -> int:

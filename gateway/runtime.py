@@ -137,7 +137,7 @@ class Gateway(Service):
         self.telemetry = TelemetryCache()
         self._verifier = identity.verifier()
         state = config.state
-        state.mkdir(parents=True, exist_ok=True)
+        state.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._member_directory = member_directory(state, identity.task)
         self.trust = TrustStore(self._member_directory / "trust.bin", identity, self._verifier)
         self.clock = FleetClock(certificate, wall_clock=unix_ms, steady=steady_ms, last=self.trust.issued)

@@ -173,3 +173,11 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()
     # Hypothesis cannot see that a frozen module refers to its random generator.
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
+@pytest.fixture
+def no_umask() -> Iterator[None]:
+    """Leave the permissions of new files to the code that creates them."""
+    previous = os.umask(0)
+    yield
+    os.umask(previous)

@@ -85,4 +85,4 @@ def _read(path: Path) -> _Decision:
 
 
 def _write(path: Path, decision: _Decision) -> None:
-    write_atomic(path, json.dumps(written_fields(decision)).encode())
+    write_atomic(path, json.dumps(written_fields(decision)).encode(), mode=0o600)

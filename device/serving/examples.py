@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sqlite3
+import stat
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -194,6 +195,13 @@ class Examples:
             connection.executemany("INSERT INTO examples (time, class, arrays) VALUES (?, ?, ?)", rows)
             _enforce_limits(connection, {label for _, label, _ in rows})
 
+    def _set_permissions(self, file: Path) -> None:
+        """Close a new store to other users. A set-group-ID directory shares it with its group, whatever the umask."""
+        mode = file.stat().st_mode & 0o770
+        if self._directory.stat().st_mode & stat.S_ISGID:
+            mode |= stat.S_IRGRP
+        file.chmod(mode)
+
     @contextmanager
     def _transaction(self, *, create: bool = False) -> Iterator[sqlite3.Connection]:
         """Open the store for one transaction. No connection is kept, so threads and forks are safe."""
@@ -214,7 +222,7 @@ class Examples:
                     if create or not version:
                         add_missing(connection, store.SCHEMA_SQL)
                     if not version:
-                        file.chmod(file.stat().st_mode & 0o770)
+                        self._set_permissions(file)
                         connection.execute("INSERT INTO retention (keep, keep_days, keep_per_class) VALUES (0, 0, 0)")
                         connection.execute(f"PRAGMA user_version = {store.SCHEMA_VERSION}")
                     yield connection

@@ -25,6 +25,7 @@ from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
+from fleetfed.shared.system.files import private_opener
 from fleetfed.shared.wire import limits
 
 MIN_EXAMPLES_PER_DEVICE: Final = 16
@@ -73,7 +74,7 @@ class Examples:
         return places.attach((self.x, self.y if self.y.size else None, self.w), self.places)
 
     def save(self, path: Path) -> None:
-        """Write an ``.npz`` that devices and the coordinator can read."""
+        """Write an ``.npz`` for a device or the coordinator. Other users cannot read a new file."""
         path.parent.mkdir(parents=True, exist_ok=True)
         arrays: dict[str, Any] = {name: self.x[name] for name in self.x.dtype.names or ()} or {"x": self.x}
         for stem, values in (("y", self.y), (SAMPLE_WEIGHT_NAME, self.w)):
@@ -81,7 +82,8 @@ class Examples:
                 arrays |= {f"{stem}_{name}": values[name] for name in values.dtype.names or ()} or {stem: values}
         if self.places is not None:
             arrays[places.PLACES_ARRAY_NAME] = self.places
-        np.savez(path, **arrays)
+        with open(path, "wb", opener=private_opener) as file:
+            np.savez(file, **arrays)
 
     @property
     def strata(self) -> NDArray[np.int32]:

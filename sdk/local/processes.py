@@ -113,9 +113,10 @@ class Supervisor:
             environment: variables to set in addition to the current environment.
             pipe: whether to read stdout for `wait_line`.
         """
-        self._logs.mkdir(parents=True, exist_ok=True)
+        self._logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._logs / f"{name}.log"
         parent = os.getpid()
+        path.touch(0o600)
         with path.open("ab") as log:
             process = await asyncio.create_subprocess_exec(
                 *command,

@@ -41,7 +41,7 @@ from typing import Final
 
 from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
-from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.files import private_opener, write_atomic
 from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
 
 _log = logging.getLogger(__name__)
@@ -230,7 +230,7 @@ class AuditLog:
             line = _encode(replace(entry, number=number, at=now))
             last_hash = _hash(last_hash, line)
             text += line + _LINE_END_TEMPLATE.format(last_hash).encode()
-        with self._path.open("ab") as file:
+        with open(self._path, "ab", opener=private_opener) as file:
             self._set_owner()
             file.truncate(Trimmed.read(self._path).offset(head.size))
             file.write(text)
@@ -257,7 +257,7 @@ class AuditLog:
             if path.stem != self._path.stem:
                 path.unlink()
         retained = self._path.read_bytes()[Trimmed.read(self._path).offset(trimmed.size) :]
-        write_atomic(self._path, trimmed.line(), retained)
+        write_atomic(self._path, trimmed.line(), retained, mode=0o600)
         self._set_owner()
 
     def _verify_anchor(self, anchor: bytes) -> None:

@@ -87,7 +87,7 @@ def _check_address(host: str, port: int) -> None:
 
 def _write_if_changed(path: Path, content: bytes) -> None:
     if not path.exists() or path.read_bytes() != content:
-        write_atomic(path, content)
+        write_atomic(path, content, mode=0o600)
 
 
 def read_member_config(path: Path) -> dict[str, Any]:

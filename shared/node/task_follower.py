@@ -35,5 +35,5 @@ def follow_tasks(service: Service, state: Path, node: Presence | None) -> None:
     names = _valid_names(node.tasks)
     if names != service.task_names and not service.asleep:
         _log.info("restarting, because the fleet's tasks are now: %s", ", ".join((tasks.DEFAULT_TASK_NAME, *names)))
-        write_atomic(state / _TASKS_FILE, "\n".join(names).encode())
+        write_atomic(state / _TASKS_FILE, "\n".join(names).encode(), mode=0o600)
         service.restart()

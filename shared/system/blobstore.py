@@ -50,7 +50,7 @@ class BlobStore:
         self.root = root
         self._disk = disk or Disk()
         try:
-            root.mkdir(parents=True, exist_ok=True)
+            root.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"cannot create the directory {root}: {error.strerror}") from error
 

@@ -94,22 +94,27 @@ def write_atomic(path: Path, *parts: bytes | memoryview, mode: int = 0o644, disk
     disk.sync(directory)
 
 
+def private_opener(path: str | Path, flags: int) -> int:
+    """An ``opener`` for `open`. A file that it creates is accessible only to its owner, whatever the umask."""
+    return os.open(path, flags, 0o600)
+
+
 def write_unsynced(path: Path, data: bytes) -> None:
-    """Replace ``path`` atomically for its readers. After a power cut it may be old, new or unreadable."""
+    """Replace a private file atomically for its readers. After a power cut it may be old, new or unreadable."""
     directory, name = os.path.split(path)
     temporary = os.path.join(directory, f".{name}")
-    with open(temporary, "wb") as file:
+    with open(temporary, "wb", opener=private_opener) as file:
         file.write(data)
     os.replace(temporary, path)
 
 
 def overwrite(path: Path, data: bytes) -> None:
-    """Write a small file in place, without fsync. A crash may leave it unreadable.
+    """Write a small private file in place, without fsync. A crash may leave it unreadable.
 
     This is faster than emptying or replacing the file, which makes ext4 flush it at once and free its old block. That
     can take milliseconds.
     """
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         file.write(data)
         file.truncate()
 
@@ -157,7 +162,7 @@ def lock_directory(directory: Path, *, may_be_read_only: bool = False) -> Iterat
     """
     with ExitStack() as stack:
         try:
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             try:
                 stack.enter_context(lock_file(directory / "lock"))
             except OSError:

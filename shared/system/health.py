@@ -94,12 +94,14 @@ def read(path: Path) -> dict[str, Any]:
     """Read a status file. ``updated`` is the time when it was last written or touched.
 
     Raises:
-        ConfigError: the file does not exist yet.
+        ConfigError: the file does not exist yet, or belongs to another user.
         StorageError: the file is corrupt.
     """
     try:
         table = json.loads(path.read_text())
         touched = path.stat().st_mtime_ns // 1_000_000
+    except PermissionError as error:
+        raise ConfigError(f"{path}: {error.strerror}. Run this command as the service's user") from error
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; the service creates this file when it starts") from error
     except ValueError as error:

@@ -36,14 +36,14 @@ class SequenceFile:
         else:
             _log.warning("%s is corrupt; continuing with sequence numbers derived from the clock", path)
             self._next = unix_ms() * _NUMBERS_PER_BLOCK
-            write_atomic(path, str(self._next).encode())
+            write_atomic(path, str(self._next).encode(), mode=0o600)
         self._reserved = self._next
 
     def __call__(self) -> int:
         """Return the next number."""
         if self._next >= self._reserved:
             self._reserved = self._next + _NUMBERS_PER_BLOCK
-            write_atomic(self._path, str(self._reserved).encode())
+            write_atomic(self._path, str(self._reserved).encode(), mode=0o600)
         number = self._next
         self._next += 1
         return number

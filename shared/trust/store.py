@@ -145,9 +145,9 @@ class TrustStore:
         # timestamp alone.
         keys_and_policy = checkpoint.root, checkpoint.floor.version
         if keys_and_policy != self._copied_keys_and_policy:
-            write_atomic(_copy_of(self._path), content)
+            write_atomic(_copy_of(self._path), content, mode=0o600)
             self._copied_keys_and_policy = keys_and_policy
-        write_atomic(self._path, content)
+        write_atomic(self._path, content, mode=0o600)
         self._install()
 
     def _install(self) -> None:

@@ -86,14 +86,14 @@ def fetch_files(state: Path, store: CoordinatorStore) -> None:
         while backup_path.exists():
             backup_path = backup_path.with_name(f"{backup_path.name}~")
         _log.warning("the database has a different audit log; keeping this machine's as %s", backup_path)
-        write_atomic(backup_path, local)
+        write_atomic(backup_path, local, mode=0o600)
     if Trimmed.decode(copied).entries:
         for path in state.glob("audit-*"):
             if FILE_NAME_PATTERN.fullmatch(path.name):
                 path.unlink()
     for name, content in files.items():
         if name == TRUST_FILE or FILE_NAME_PATTERN.fullmatch(name):
-            write_atomic(state / name, content)
+            write_atomic(state / name, content, mode=0o600)
 
 
 def open_audit_log(state: Path, identity: Identity, store: CoordinatorStore, *, keep: int | None = None) -> AuditLog:

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 from fleetfed_testing.device_site import CARD, MODEL, Site, digest, end, next_version
+from fleetfed_testing.permissions import readable_by_others
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.device import config
@@ -428,3 +429,21 @@ def test_sigkill_during_and_after_training_yields_a_single_update(site: Site) ->
     log = end(third, signal.SIGTERM)
     assert third.returncode == 0, log
     site.gateway.wait(lambda: site.gateway.presence["d-1"].state is MemberState.SLEEPING)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("no_umask")
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_state_is_private_whatever_the_umask_except_for_a_shared_release(site: Site, is_shared: bool) -> None:
+    state = site.directory / "state"
+    state.mkdir(mode=0o755)
+    group = os.getegid() if is_shared else ""
+    stop = site.thread(text=f'[data]\npath = "data.npz"\n[release]\ngroup = "{group}"')
+    site.publish_model()
+    site.next_plan()
+    site.update()
+    stop()
+    assert (state / "status.json").exists()
+    readable = {path.relative_to(state).parts[0] for path in readable_by_others(state)}
+    assert readable <= ({"release"} if is_shared else set())
+    assert (state / "release").stat().st_mode & 0o077 == (0o050 if is_shared else 0)

@@ -308,3 +308,16 @@ def test_forget_accepts_dates_and_invalid_store_arguments_are_rejected(tmp_path:
     with pytest.raises(ConfigError, match="keep_days"):
         Examples(tmp_path, keep_days=wrong)
     assert (examples.forget(before=date(2020, 1, 1)), examples.forget(since=date(2020, 1, 1))) == (0, 1)
+
+
+@pytest.mark.usefixtures("no_umask")
+@pytest.mark.parametrize(
+    ("umask", "directory_mode", "file_mode"), [(0, 0o755, 0o640), (0o077, 0o755, 0o600), (0o077, 0o2750, 0o640)]
+)
+def test_store_is_closed_to_others_and_open_to_the_group_of_a_shared_directory(
+    tmp_path: Path, umask: int, directory_mode: int, file_mode: int
+) -> None:
+    tmp_path.chmod(directory_mode)
+    os.umask(umask)
+    Examples(tmp_path).add([1])
+    assert (tmp_path / store.DATABASE_FILE_NAME).stat().st_mode & 0o777 == file_mode

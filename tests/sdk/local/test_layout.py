@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
+from fleetfed_testing.permissions import readable_by_others
 
 from fleetfed.broker.config import load_config as load_broker
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.device.config import load as load_device
 from fleetfed.gateway.config import load as load_gateway
 from fleetfed.sdk.client.control import OperatorConfig
+from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
@@ -118,3 +121,16 @@ def test_a_demo_does_not_replace_a_quickstart_fleet_even_without_its_operator_fi
     with pytest.raises(ConfigError, match="quickstart"):
         directory.prepare()
     assert state.exists()
+
+
+@pytest.mark.usefixtures("no_umask")
+@pytest.mark.parametrize(("before", "after"), [(None, 0o700), (0o755, 0o700), (0o701, 0o701)])
+def test_directory_and_examples_are_private_whatever_the_umask(tmp_path: Path, before: int | None, after: int) -> None:
+    directory = FleetDirectory(tmp_path / "run")
+    if before is not None:
+        directory.path.mkdir(mode=before)
+    directory.prepare()
+    directory.release()
+    Examples(np.zeros((2, 3)), np.zeros(2)).save(directory.path / "d-1" / "data.npz")
+    assert directory.path.stat().st_mode & 0o777 == after
+    assert not list(readable_by_others(directory.path))
