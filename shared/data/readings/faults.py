@@ -1,4 +1,8 @@
-"""Decide which readings do not expire: those of labeled faults, and enough normal ones for comparison. Pure."""
+"""Decide which readings outlast the others. Pure.
+
+Those of labeled faults do not expire, and neither do enough normal ones for comparison. A full store also keeps
+those of alarms for a week, because they are the ones that somebody labels later.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ STATISTICS_WINDOW_SECONDS: Final = 28 * DAY_SECONDS
 _KEPT_SPANS_PER_STATISTICS_WINDOW: Final = 64
 _KEPT_SPAN_PERIODS: Final = 200
 _KEPT_NORMAL_PERIODS: Final = 2000
+ALARM_KEPT_SECONDS: Final = 7 * DAY_SECONDS
 
 
 def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
@@ -46,6 +51,18 @@ def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
 def fault_spans(stretches: Sequence[Stretch], period: float) -> Array:
     """Return a `SPAN_DTYPE` for each fault that no later label overrides. An alarm is not a fault."""
     onsets, ends = _labeled_times(stretches, is_normal=False)
+    return _with_lead(onsets, ends, period)
+
+
+def alarm_spans(stretches: Sequence[Stretch], period: float, *, ended_after: float) -> Array:
+    """Return a `SPAN_DTYPE` for each alarm that is open, or has ended after a Unix time."""
+    alarms = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before > ended_after]
+    onsets = np.array([alarm.since for alarm in alarms])
+    ends = np.array([alarm.before for alarm in alarms])
+    return _with_lead(onsets, ends, period)
+
+
+def _with_lead(onsets: Array, ends: Array, period: float) -> Array:
     spans = np.empty(len(onsets), SPAN_DTYPE)
     spans["onset"], spans["before"] = onsets, ends
     lead = np.clip(
@@ -71,8 +88,19 @@ def _labeled_times(stretches: Sequence[Stretch], *, is_normal: bool) -> tuple[Ar
 
 def is_kept(times: Array, spans: Array) -> Array:
     """Return whether each Unix time is in one of the `kept_spans`."""
-    begun = np.searchsorted(np.sort(spans["since"]), times, side="right")
-    ended = np.searchsorted(np.sort(spans["before"]), times, side="right")
+    return overlaps_spans(times, times, spans)
+
+
+def is_labeled_normal(times: Array, stretches: Sequence[Stretch]) -> Array:
+    """Return whether the latest label of each Unix time is normal."""
+    starts, ends = _labeled_times(stretches, is_normal=True)
+    return np.searchsorted(starts, times, side="right") > np.searchsorted(ends, times, side="right")
+
+
+def overlaps_spans(earliest: Array, latest: Array, spans: Array) -> Array:
+    """Return whether each range of Unix times, including its end, overlaps one of the spans."""
+    begun = np.searchsorted(np.sort(spans["since"]), latest, side="right")
+    ended = np.searchsorted(np.sort(spans["before"]), earliest, side="right")
     return begun > ended
 
 

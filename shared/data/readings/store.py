@@ -3,7 +3,8 @@
 The file holds readings and not windows, so a new model may change window, horizon and period. Each write appends one
 packed row per channel, which touches few pages of the flash.
 
-When the readings of a labeled fault expire or must make room, they move to the table ``fault_readings``.
+When the readings of a labeled fault expire or must make room, they move to the table ``fault_readings``. So do
+those of a recent alarm that must make room. In ``readings``, they would skew the sample that calibrates a detector.
 """
 
 from __future__ import annotations
@@ -21,7 +22,15 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.data.readings.faults import distance_from_onset, is_kept, kept_spans
+from fleetfed.shared.data.readings.faults import (
+    ALARM_KEPT_SECONDS,
+    alarm_spans,
+    distance_from_onset,
+    is_kept,
+    is_labeled_normal,
+    kept_spans,
+    overlaps_spans,
+)
 from fleetfed.shared.data.readings.recording import (
     ALARM_LABEL,
     OPEN_END_UNIX_SECONDS,
@@ -72,9 +81,8 @@ SELECT max(seconds), max(span) FROM (
 ) GROUP BY machine ORDER BY 1 LIMIT 1
 """
 _LARGEST_MACHINE_SQL: Final = """
-SELECT machine, sum(is_fault * bytes) > sum(bytes) / 2 FROM (
-    SELECT machine, length(packed) AS bytes, 0 AS is_fault FROM readings
-    UNION ALL SELECT machine, length(packed), 1 FROM fault_readings
+SELECT machine, sum(bytes) FROM (
+    SELECT machine, length(packed) AS bytes FROM readings UNION ALL SELECT machine, length(packed) FROM fault_readings
 ) GROUP BY machine ORDER BY sum(bytes) DESC LIMIT 1
 """
 _ERASE_UNUSED_STRETCHES_SQL: Final = """
@@ -84,6 +92,10 @@ AND NOT EXISTS (SELECT 1 FROM fault_readings WHERE machine = stretches.machine A
 """
 _ROWS_PER_DROPPED_ROW: Final = 20
 """A full store drops one in this many of a machine's rows at a time."""
+_MAX_FAULT_SHARE: Final = 0.5
+_MAX_ALARM_SHARE: Final = 0.25
+"""Labeled faults and alarms have separate shares of a machine's space, so that neither displaces the other."""
+_FAULT_ROW_DTYPE: Final = np.dtype([("id", "<i8"), ("earliest", "<f8"), ("latest", "<f8"), ("bytes", "<i8")])
 
 
 @dataclass(slots=True)
@@ -214,14 +226,24 @@ class ReadingStore:
                 largest = self._db.execute(_LARGEST_MACHINE_SQL).fetchone()
                 if largest is None:
                     break
-                machine, has_mostly_faults = largest
-                if has_mostly_faults:
-                    self._shorten_faults(machine)
-                else:
-                    self._thin(machine)
+                self._make_room(*largest)
 
-    def _thin(self, machine: str) -> None:
-        spans = self._spans(machine)
+    def _make_room(self, machine: str, machine_bytes: int) -> None:
+        faults = self._spans(machine)
+        latest_row = "SELECT latest FROM readings WHERE machine = ? ORDER BY id DESC LIMIT 1"
+        (now,) = self._db.execute(latest_row, (machine,)).fetchone() or (0.0,)
+        alarms = alarm_spans(_stretches(self._db, machine), self.period, ended_after=now - ALARM_KEPT_SECONDS)
+        query = "SELECT id, earliest, latest, length(packed) FROM fault_readings WHERE machine = ?"
+        rows = np.array(self._db.execute(query, (machine,)).fetchall(), _FAULT_ROW_DTYPE)
+        is_fault = overlaps_spans(rows["earliest"], rows["latest"], faults)
+        if rows["bytes"][is_fault].sum() > _MAX_FAULT_SHARE * machine_bytes:
+            self._drop_farthest(rows[is_fault], faults)
+        elif rows["bytes"][~is_fault].sum() > _MAX_ALARM_SHARE * machine_bytes:
+            self._drop_farthest(rows[~is_fault], alarms)
+        else:
+            self._thin(machine, np.concatenate([faults, alarms]))
+
+    def _thin(self, machine: str, spans: Array) -> None:
         rows = self._db.execute("SELECT id, latest FROM readings WHERE machine = ? ORDER BY id", (machine,)).fetchall()
         older_half = rows[: len(rows) // 2 + 1]
         priorities = drop_priority(np.array([latest for _, latest in older_half]), self.period)
@@ -230,12 +252,10 @@ class ReadingStore:
             self._keep_faults(row_id, spans, OPEN_END_UNIX_SECONDS)
             self._db.execute("DELETE FROM readings WHERE id = ?", (row_id,))
 
-    def _shorten_faults(self, machine: str) -> None:
-        """Drop the rows that are farthest from a fault's onset, so that a long fault does not displace a short one."""
-        query = "SELECT id, (earliest + latest) / 2 FROM fault_readings WHERE machine = ?"
-        row_ids, times = np.array(self._db.execute(query, (machine,)).fetchall()).T
-        farthest_first = np.argsort(-distance_from_onset(times, self._spans(machine)))
-        for row_id in row_ids[farthest_first[: len(row_ids) // _ROWS_PER_DROPPED_ROW + 1]]:
+    def _drop_farthest(self, rows: Array, spans: Array) -> None:
+        """Drop the kept rows that are farthest from an onset, so that a long span does not displace a short one."""
+        farthest_first = np.argsort(-distance_from_onset((rows["earliest"] + rows["latest"]) / 2, spans))
+        for row_id in rows["id"][farthest_first[: len(rows) // _ROWS_PER_DROPPED_ROW + 1]]:
             self._db.execute("DELETE FROM fault_readings WHERE id = ?", (int(row_id),))
 
     def _spans(self, machine: str) -> Array:
@@ -295,7 +315,8 @@ class ReadingStore:
                 changes_before = self._db.total_changes
                 if keeps_faults:
                     self._keep_expiring_faults(before)
-                self._erase_faults(0.0 if keeps_faults else before)
+                alarms_after = clock.cutoff(ALARM_KEPT_SECONDS, now)
+                self._erase_faults(0.0 if keeps_faults else before, alarms_after, (before, now + keep_seconds))
                 _DATED_READINGS.erase_expired(self._db, clock, keep_seconds, now)
                 partly_old = "SELECT id FROM readings WHERE earliest < ? AND corrected IS NULL"
                 for (row_id,) in self._db.execute(partly_old, (before,)).fetchall():
@@ -317,9 +338,22 @@ class ReadingStore:
             # A row with a corrected time expires as a whole.
             self._keep_faults(row_id, spans_of(machine), before if corrected is None else OPEN_END_UNIX_SECONDS)
 
-    def _erase_faults(self, before: float) -> None:
-        """Erase the kept readings before a Unix time, and those whose fault a later label has overridden."""
-        spans_of = cache(self._spans)
+    def _erase_faults(self, before: float, alarms_after: float, alarm_times: tuple[float, float]) -> None:
+        """Erase the kept readings that are too old, or whose fault a later label has overridden.
+
+        Args:
+            before: the Unix time before which all are erased.
+            alarms_after: an alarm keeps its readings if it has ended after this Unix time.
+            alarm_times: the range of Unix times outside which even an open alarm keeps nothing.
+        """
+
+        @cache
+        def spans_of(machine: str) -> Array:
+            alarms = alarm_spans(_stretches(self._db, machine), self.period, ended_after=alarms_after)
+            for edge in ("since", "before"):
+                alarms[edge] = alarms[edge].clip(*alarm_times)
+            return np.concatenate([self._spans(machine), alarms])
+
         for row_id, machine in self._db.execute("SELECT id, machine FROM fault_readings").fetchall():
             (packed,) = self._db.execute("SELECT packed FROM fault_readings WHERE id = ?", (row_id,)).fetchone()
             readings = _unpack(packed, before)
@@ -417,14 +451,30 @@ def list_machines(path: Path, *, old_faults: bool = False) -> list[str]:
 def read_recording(path: Path, machine: str, units: Mapping[str, str], *, old_faults: bool = False) -> Recording:
     """Return a machine's readings that have the right unit. Raise `DataError` if the store is unreadable.
 
-    ``old_faults`` adds the readings that are kept only because of a labeled fault.
+    ``old_faults`` adds the readings that are kept only because of a labeled fault or an alarm. Otherwise, only those of
+    the last week that are labeled normal are added, such as a dismissed alarm's.
     """
     with _snapshot(path) as db:
-        return Recording(
-            _readings(db, machine, units, 0.0, old_faults=old_faults),
-            _stretches(db, machine),
-            _serial(db, machine) or 0,
-        )
+        stretches = _stretches(db, machine)
+        readings = _readings(db, machine, units, 0.0, old_faults=old_faults)
+        if not old_faults:
+            for channel, normal in _recent_normal(db, machine, units, stretches).items():
+                if len(normal):
+                    readings[channel] = np.concatenate([normal, readings[channel]])
+        return Recording(readings, stretches, _serial(db, machine) or 0)
+
+
+def _recent_normal(
+    db: sqlite3.Connection, machine: str, units: Mapping[str, str], stretches: Sequence[Stretch]
+) -> dict[str, Array]:
+    """Return the readings in ``fault_readings`` that are labeled normal, and from a machine's last week."""
+    (latest,) = db.execute("SELECT max(latest) FROM readings WHERE machine = ?", (machine,)).fetchone()
+    if latest is None or not any(stretch.is_normal for stretch in stretches):
+        return {}
+    since = latest - ALARM_KEPT_SECONDS
+    query = "SELECT channel, unit, packed FROM fault_readings WHERE machine = ? AND latest >= ? ORDER BY id"
+    kept = _join(db.execute(query, (machine, since)), units, since)
+    return {channel: readings[is_labeled_normal(readings["time"], stretches)] for channel, readings in kept.items()}
 
 
 def _serial(db: sqlite3.Connection, machine: str) -> int | None:

@@ -11,7 +11,7 @@ import pytest
 from fleetfed_testing.pumps import START
 
 from fleetfed.shared.data.readings.faults import fault_spans, is_kept, kept_spans
-from fleetfed.shared.data.readings.recording import ALARM_LABEL, READING_DTYPE, Stretch
+from fleetfed.shared.data.readings.recording import ALARM_LABEL, OPEN_END_UNIX_SECONDS, READING_DTYPE, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
 from fleetfed.shared.data.retention import RetentionClock
 
@@ -112,6 +112,56 @@ def test_a_full_store_thins_old_readings_evenly_but_not_a_fault(store: Store) ->
     assert {time // 5000 for time in store.times()} == set(range(8))
     seconds, span = store.shortest_history()
     assert seconds * READING_DTYPE.itemsize < MAX_BYTES < span * READING_DTYPE.itemsize
+
+
+@pytest.fixture
+def alarmed(store: Store) -> Store:
+    """A full store that has thinned out the time of two alarms."""
+    store.label(5000, 5700, ALARM_LABEL)
+    store.label(9000, 9700, ALARM_LABEL)
+    store.record(4000, 40_000)
+    return store
+
+
+def expire_on_day(store: Store, day: float, keep_days: int = 28) -> None:
+    now = START + day * 86_400
+    store.erase_expired(RetentionClock(now, now), keep_days * 86_400, now, keeps_faults=True)
+
+
+def test_a_full_store_keeps_an_alarm_for_a_week_and_longer_if_it_is_labeled(alarmed: Store) -> None:
+    expire_on_day(alarmed, 7)
+    assert set(alarmed.times()) >= {*range(4000, 5700), *range(8000, 9700)}
+    alarmed.label(5000, 5700, "worn")
+    expire_on_day(alarmed, 7.2)
+    assert set(alarmed.times()) >= set(range(4000, 5700))
+    assert not set(alarmed.times()) >= set(range(8000, 9700))
+
+
+@pytest.mark.long
+def test_a_detector_gets_the_kept_readings_of_an_alarm_only_once_they_are_labeled_normal(alarmed: Store) -> None:
+    def times() -> list[float]:
+        return sorted(read_recording(alarmed.path, "p", UNITS).readings["flow"]["time"] - START)
+
+    sample = times()
+    assert not set(sample) >= set(range(9000, 9700))
+    alarmed.label(9000, 9700, "normal")
+    assert times() == sorted({*sample, *range(9000, 9700)})
+
+
+@pytest.mark.long
+def test_an_endless_alarm_displaces_no_fault_no_short_alarm_and_no_recent_reading_and_expires(store: Store) -> None:
+    store.label(5000, 5100, ALARM_LABEL)
+    store.label(30_000, OPEN_END_UNIX_SECONDS, ALARM_LABEL)
+    store.record(4000, 70_000)
+    assert set(store.times()) >= {
+        *range(1200, 2300),
+        *range(4500, 5100),
+        *range(29_500, 31_000),
+        *range(65_000, 70_000),
+    }
+    assert len(store.times()) * READING_DTYPE.itemsize < MAX_BYTES
+    expire_on_day(store, 2, keep_days=1)
+    assert store.times() == list(range(1200, 2300))
 
 
 def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_other_machines(store: Store) -> None:
