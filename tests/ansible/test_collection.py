@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,25 @@ def test_the_example_keeps_the_default_policy_and_gives_the_coordinator_its_own_
 
 def test_the_collection_has_the_packages_version() -> None:
     assert _load(COLLECTION / "galaxy.yml")["version"] == VERSION
+
+
+def test_no_task_uses_the_keyword_environment_which_reaches_the_command_line() -> None:
+    files = [*(COLLECTION / "roles").rglob("*.yml"), *(COLLECTION / "playbooks").iterdir()]
+    assert [path for path in files if re.search(r"^[ -]*environment:", path.read_text(), re.MULTILINE)] == []
+
+
+@pytest.mark.parametrize("variables", [{}, {"proxy": "a 'b' \"c\" $d `e` \\n\nü", "port": 3128}])
+def test_a_command_gets_its_environment_and_the_rest_of_its_input(variables: dict[str, Any]) -> None:
+    script = _load(COLLECTION / "roles/common/vars/main.yml")["common_read_environment"]
+    command = ["sh", "-c", f'{script}; printf %s "$proxy$port"; cat']
+    stdin = f"{filters.to_exports(variables)}\ninvitation"
+    done = subprocess.run(command, input=stdin, capture_output=True, encoding="utf-8", check=True)
+    assert done.stdout == "".join(map(str, variables.values())) + "invitation"
+
+
+def test_an_invalid_name_in_the_environment_is_rejected() -> None:
+    with pytest.raises(ValueError, match="common_environment"):
+        filters.to_exports({"a; b": ""})
 
 
 def test_to_assignments_converts_a_policy_to_key_value_arguments() -> None:

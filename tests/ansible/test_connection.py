@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import tomllib
 from pathlib import Path
@@ -55,6 +56,58 @@ def test_broker_variables_reach_every_role_and_no_output_shows_a_password(tmp_pa
     for role in roles:
         table = tomllib.loads((tmp_path / role).read_text())[role]
         assert table["broker"] == SETTINGS | {"password_file": f"/{role}.broker.password"}
+
+
+def test_proxy_password_reaches_apt_and_join_but_no_command_line_or_output(tmp_path: Path) -> None:
+    """The tasks are the role's own. Scripts in place of sudo, apt and `fleetfed join` record what they get."""
+    node = ControlNode(tmp_path)
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    note_arguments = f'#!/bin/sh\necho "$*" >> {tmp_path}/commands\n'
+    note_input = f'printf "%s|%s\\n" "$https_proxy" "$(cat)" >> {tmp_path}/inputs\n'
+    scripts = {
+        "sudo": 'while [ "$1" != /bin/sh ]; do shift; done\nexec "$@"',
+        "join-fleet": note_input,
+        "dpkg": "",
+        "apt-get": f'{note_input}case "$*" in *--download-only) ;; *) echo "no mirror answers" >&2; exit 100;; esac',
+    }
+    for name, script in scripts.items():
+        (programs / name).write_text(note_arguments + script)
+        (programs / name).chmod(0o755)
+    role = ROOT / "ansible/roles/common"
+    install, invite, join = (
+        yaml.safe_load((role / f"tasks/{name}.yml").read_text()) for name in ("install", "invite", "join")
+    )
+    wanted = ("common_prepared", "common_joined", "common_installed")
+    tasks = [task for task in (*invite, *join, *install[-1]["block"]) if task.get("register") in wanted]
+    tasks += [task for task in install[-1]["block"] if "ansible.builtin.assert" in task]
+    (tmp_path / "invitation").write_text("ff1.invitation")
+    host = {"ansible_connection": "local", "ansible_python_interpreter": "{{ ansible_playbook_python }}"}
+    (tmp_path / "hosts.json").write_text(json.dumps({"devices": {"hosts": {"d-1": host}}}))
+    files = [str(role / part / "main.yml") for part in ("defaults", "vars")]
+    play = {"hosts": "devices", "become": True, "gather_facts": False, "vars_files": files, "tasks": tasks}
+    (tmp_path / "play.yml").write_text(json.dumps([play]))
+    variables = {
+        "ansible_become_exe": str(programs / "sudo"),
+        "common_environment": {"https_proxy": SECRET, "PATH": f"{programs}:/usr/bin:/bin"},
+        "common_join": ["join-fleet"],
+        "common_path": str(tmp_path / "invitation"),
+        "common_invited": {},
+        "common_selected": ["fleetfed"],
+    }
+    (tmp_path / "variables.json").write_text(json.dumps(variables))
+
+    command = "ansible-playbook", "play.yml", "-i", "hosts.json", "-vvv", "-e", "@variables.json"
+    result = node.run("env", "ANSIBLE_BECOME_ALLOW_SAME_USER=1", *command)
+
+    assert result.returncode
+    assert "no mirror answers" in result.output
+    inputs = (tmp_path / "inputs").read_text().splitlines()
+    assert inputs == [f"{SECRET}|{text}" for text in ("", "ff1.invitation", "", "")]
+    commands = (tmp_path / "commands").read_text()
+    assert commands.count("BECOME-SUCCESS") == len(wanted)
+    encoded = base64.b64encode(f"export https_proxy='{SECRET}'".encode()).decode()[:-4]
+    assert not any(secret in commands + result.output for secret in ("hunter2", encoded))
 
 
 def test_ipv6_addresses_reach_the_operator_the_authority_and_prometheus(tmp_path: Path) -> None:

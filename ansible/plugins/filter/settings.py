@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
+import shlex
 import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -62,6 +64,20 @@ def task_settings(files: Mapping[str, str], service: str, table: str, key: str) 
     return {"tasks": tasks} if tasks else {}
 
 
+def to_exports(variables: Mapping[str, Any]) -> str:
+    """Return one line that ``common_read_environment`` turns into these environment variables.
+
+    Raises:
+        ValueError: A name is not valid in a shell.
+    """
+    for name in variables:
+        if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
+            raise ValueError(f"common_environment has the invalid name {name!r}. Use letters, digits and underscores")
+    script = "".join(f"export {name}={shlex.quote(str(value))}\n" for name, value in variables.items())
+    # The comment keeps the line from being empty, which Ansible would not send.
+    return base64.b64encode(f"{script}#".encode()).decode()
+
+
 class FilterModule:
     """Ansible's entry point."""
 
@@ -73,4 +89,5 @@ class FilterModule:
             "password_files": lambda table, prefix: split_passwords(table, prefix)[1],
             "task_settings": task_settings,
             "to_assignments": to_assignments,
+            "to_exports": to_exports,
         }

@@ -19,7 +19,7 @@ argument_specs:
         description: Optional packages for devices and coordinators, out of C(audio), C(images) and C(parquet).
       common_environment:
         type: dict
-        description: Environment variables for apt, such as C(https_proxy).
+        description: Environment variables for apt and C(fleetfed join), such as C(https_proxy). They may contain a password.
       common_minimum_free_mb:
         type: int
         default: 1024

@@ -18,8 +18,8 @@
 
 - name: Try the settings, and prepare the host
   ansible.builtin.command:
-    argv: "{{ common_join + ['--prepare'] }}"
-  environment: "{{ common_environment }}"
+    argv: "{{ common_with_environment + common_join + ['--prepare'] }}"
+    stdin: "{{ common_environment | fleetfed.fleet.to_exports }}"
   register: common_prepared
   changed_when: false
   failed_when: false
