@@ -77,7 +77,10 @@ services:
     image: prom/prometheus:v2.53.0
     profiles: [monitoring]
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
-    command: --config.file=/compose/prometheus.yml --storage.tsdb.path=/prometheus
+    entrypoint: [sh, /compose/prometheus.sh]
+    command: --storage.tsdb.path=/prometheus
+    environment:
+      ALERTMANAGER: ${ALERTMANAGER:-}
     volumes: [*files, "./deploy/monitoring/alerts.yml:/etc/prometheus/alerts.yml:ro", "prometheus:/prometheus"]
 
   grafana:

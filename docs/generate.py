@@ -2,6 +2,7 @@
 
 Each generated part is between ``<!-- generated: NAME -->`` and ``<!-- end -->``. Run ``python docs/generate.py``
 after a change. With ``--check``, the script changes nothing and fails if a part is stale.
+It also copies the alert rules into the Ansible collection.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ from fleetfed.shared.wire.envelope import MAX_BODY_BYTES_BY_KIND
 
 DOCS = Path(__file__).parent
 ASYNCAPI = DOCS / "reference" / "asyncapi.json"
+ALERTS = DOCS.parent / "deploy" / "monitoring" / "alerts.yml"
+COLLECTION_ALERTS = DOCS.parent / "ansible" / "roles" / "monitoring" / "files" / "fleetfed.rules"
 _PART = re.compile(r"(<!-- generated: (?P<name>[\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -413,15 +416,21 @@ def asyncapi_text() -> str:
     return json.dumps(runpy.run_path(str(DOCS / "asyncapi.py"))["document"](_attribute_docs), indent=1) + "\n"
 
 
+def collection_alerts_text() -> str:
+    """The collection's copy of the rules. `ansible-galaxy` would install a link as a link, which then leads nowhere."""
+    return f"# Generated from deploy/monitoring/alerts.yml by `make generated`. Do not edit.\n{ALERTS.read_text()}"
+
+
 def main() -> int:
     """Write the parts, or with ``--check`` report which are stale."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--check", action="store_true", help="change nothing; exit 1 if a part is stale")
     check = parser.parse_args().check
     stale = []
-    for path in (*sorted(DOCS.rglob("*.md")), ASYNCAPI):
+    whole_files = {ASYNCAPI: asyncapi_text, COLLECTION_ALERTS: collection_alerts_text}
+    for path in (*sorted(DOCS.rglob("*.md")), *whole_files):
         text = path.read_text()
-        fresh = asyncapi_text() if path == ASYNCAPI else render(text)
+        fresh = whole_files[path]() if path in whole_files else render(text)
         if fresh != text:
             stale.append(path.name)
             if not check:

@@ -239,7 +239,6 @@ class Bed(Hosts):
             "coordinator_metrics": "0.0.0.0:9464",
             "gateway_metrics": "0.0.0.0:9465",
             "hub_metrics": "0.0.0.0:9467",
-            "monitoring_alerts": str(ROOT / "deploy" / "monitoring" / "alerts.yml"),
             "device_site": "north",
             "device_data": str(self.directory / "{{ inventory_hostname }}.npz"),
             "device_settings": {"data": {"scale": 0.0625}},

@@ -129,7 +129,6 @@ class Plant(Hosts):
             "coordinator_validation": str(self.directory / "validation.npz"),
             "coordinator_settings": {"rounds": {"quorum_fraction": 1.0, "training": {"epochs": 5}}},
             "coordinator_metrics": "[::1]:9464",
-            "monitoring_alerts": str(ROOT / "deploy" / "monitoring" / "alerts.yml"),
         }
         south = {
             "gateway_site": "south",

@@ -117,6 +117,7 @@ def test_ipv6_addresses_reach_the_operator_the_authority_and_prometheus(tmp_path
         "ansible_python_interpreter": "{{ ansible_playbook_python }}",
         "fleetfed_fleet": "acme",
         "monitoring_alerts": "",
+        "monitoring_alertmanagers": [],
         "monitoring_node_listen": "[::]:9100",
         "monitoring_targets": ["[fd00::9]:80"],
     }

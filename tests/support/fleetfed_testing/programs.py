@@ -30,6 +30,7 @@ PACKAGES: Final = {
     "node": "nodejs",
     "pgbouncer": "pgbouncer",
     "prometheus": "prometheus",
+    "prometheus-alertmanager": "prometheus-alertmanager",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",
     "softhsm2-util": "softhsm2",

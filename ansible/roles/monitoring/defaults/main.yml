@@ -4,5 +4,6 @@ monitoring_address: "{{ ansible_host | default(inventory_hostname) }}"
 monitoring_listen: 127.0.0.1:9090
 monitoring_node_listen: 0.0.0.0:9100
 monitoring_retention: 30d
-monitoring_alerts: ""
+monitoring_alerts: fleetfed.rules
+monitoring_alertmanagers: ["localhost:9093"]
 monitoring_targets: []

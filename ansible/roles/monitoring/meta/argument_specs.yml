@@ -25,8 +25,13 @@ argument_specs:
         description: How long samples are kept.
       monitoring_alerts:
         type: str
-        default: ""
-        description: The absolute path of a rules file on the control node, such as the source tree's C(deploy/monitoring/alerts.yml).
+        default: fleetfed.rules
+        description: The collection's alert rules, or the absolute path of other rules on the control node. If it is empty, none are loaded.
+      monitoring_alertmanagers:
+        type: list
+        elements: str
+        default: ["localhost:9093"]
+        description: The Alertmanagers that get the alerts, as C(host:port). The role installs none.
       monitoring_targets:
         type: list
         elements: str
