@@ -117,6 +117,7 @@ REACH: Final = {
         "tests/support/macos/*",
         "deploy/*",
         "ansible/*",
+        "docker-compose.yml",
         "docs/images/*.svg",
         "docs/reference/*.json",
         "docs/runbooks/*",
