@@ -298,7 +298,7 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: Milliseconds) 
             ):
                 if not (state / names[-1]).exists():
                     for name in (name for name in names if (unpacked / name).exists()):
-                        write_atomic(state / name, (unpacked / name).read_bytes(), mode=0o600)
+                        write_atomic(state / name, (unpacked / name).read_bytes())
             facts = {"created": format_time(metadata.created), "version": metadata.version, "round": metadata.round}
             log = open_audit_log(state, identity, store)
             log.append(AuditEntry(who=getpass.getuser(), what=RESTORE_EVENT, about=facts), now=now)
