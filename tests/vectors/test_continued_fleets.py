@@ -213,7 +213,6 @@ def test_rollback_still_holds_releases_until_the_model_is_rolled_back(directory,
 def test_canary_stays_with_its_device_through_two_rounds_and_can_be_withdrawn(directory, facts, environment):
     with Processes(directory, environment) as fleet:
         assert resume(fleet, facts)["releases"][0]["state"] == "canary"
-        fleet.ask("release hold")
         assert [row["contributors"] for row in fleet.train(2)] == [5, 5]
         assert write_releases.released_versions(directory) == facts["versions"]
         fleet.ask("release rollback")

@@ -101,10 +101,12 @@ class MistakeObserver(Observer):
             names = ", ".join(islice(chain.from_iterable(self._reporting(problem)), _MAX_NAMED_DEVICES))
             if count > _MAX_NAMED_DEVICES:
                 names += f" and {count - _MAX_NAMED_DEVICES:,} more"
+            start = self.registry.command("round start --allow-low-score")
+            answer = f"If the labels are right, run `{start}`. " if problem is DataProblem.WRONG_LABELS else ""
             subject = "1 device does" if count == 1 else f"{count:,} devices do"
             yield (
                 f"{subject} not train, because the data seems to have {description} ({problem}): {names}. "
-                f"`fleetfed-device status` on such a device names the correction. See {_GUIDE}"
+                f"`fleetfed-device status` on such a device names the correction. {answer}See {_GUIDE}"
             )
 
     def _count(self, problem: DataProblem) -> int:

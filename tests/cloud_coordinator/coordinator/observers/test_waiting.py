@@ -1,4 +1,4 @@
-"""Covers the candidates that the gate does not decide at once: a run's last version, and those that need an operator."""
+"""Covers the candidates that are not decided at once: a run's last version, and those that need an operator."""
 
 from dataclasses import replace
 
@@ -79,8 +79,8 @@ async def test_run_with_a_validation_set_needs_no_evaluation(site):
 @pytest.mark.long
 async def test_private_run_asks_for_no_evaluation(site):
     world, north = site
-    privacy = {"noise_multiplier": 1.0, "clip": 1.0, "participations": 5, "epsilon": 1000.0}
-    assert not (await world.ask(Command.ROUND_START, rounds=1, mode="secure", minimum_cohort=3, privacy=privacy)).error
+    privacy = {"noise_multiplier": 20.0, "participations": 10}
+    assert not (await world.ask(Command.ROUND_START, rounds=1, privacy=privacy)).error
     await world.run_round(north, evaluates=False)
     await world.pass_time(60_000)
     assert (world.state(), world.coordinator.machine.last_round) == (State.FINISHED, 1)
@@ -103,9 +103,9 @@ async def test_candidate_that_waited_for_a_trial_is_compared_with_the_new_releas
     assert named(world) == [4]
 
 
-async def deployed(directory, *, card, **settings):
+async def deployed(directory, **card):
     """Return a fleet whose first model is a file that arrived trained."""
-    fleet = Fleet(directory, 1, no_model=True, stop_at_divergence=False, **settings)
+    fleet = Fleet(directory, 1, no_model=True, stop_at_divergence=False)
     path = write_model(directory / "trained")
     stored = ModelCard.decode(path.with_suffix(".card").read_bytes())
     path.with_suffix(".card").write_bytes(replace(stored, arrived_trained=True, **card).encode())
@@ -116,7 +116,8 @@ async def deployed(directory, *, card, **settings):
 @pytest.mark.long
 @pytest.mark.parametrize("answer", ["none", "promotion", "allow_low_score"])
 async def test_candidates_of_an_original_near_chance_wait_for_the_operators_answer(tmp_path, answer):
-    fleet = await deployed(tmp_path, card={}, **({"allow_low_score": True} if answer == "allow_low_score" else {}))
+    fleet = await deployed(tmp_path)
+    await fleet.world.ask(Command.ROUND_START, rounds=0, allow_low_score=answer == "allow_low_score")
     await fleet.rounds(1, holdout_score=0.2)
     await fleet.rounds(1, comparison=BETTER)
     if answer == "promotion":
@@ -129,7 +130,7 @@ async def test_candidates_of_an_original_near_chance_wait_for_the_operators_answ
 
 @pytest.mark.long
 async def test_candidates_with_an_added_class_wait_without_a_validation_set(tmp_path):
-    fleet = await deployed(tmp_path, card={"added_classes": 1})
+    fleet = await deployed(tmp_path, added_classes=1)
     await fleet.rounds(3, comparison=BETTER)
     assert named(fleet.world) == [1]
     assert advice.ADDED_CLASS_REASON in await fleet.warnings()

@@ -74,7 +74,7 @@ class Releases(RuleBasedStateMachine):
         for new in (each for each in log.named if (each.version, each.is_canary) not in self.offered):
             assert not self.new_in(new.version, self.withdrawn), "rule 2"
             assert self.log.canary is None or new.version == self.log.canary.release.version, "rule 3"
-            assert not (self.is_held or self.has_wrong_unit), "rule 4"
+            assert (self.is_held, self.has_wrong_unit) == (False, False), "rule 4"
             if self.log.canary is None and (failed := self.new_in(new.version, self.failed)):
                 assert (new.sites, new.sample) in [self.failed[version] for version in failed], "rule 2"
         self.change(log)
@@ -125,7 +125,7 @@ class Releases(RuleBasedStateMachine):
     @rule()
     def roll_back(self):
         target = self.log.rollback_target
-        assert target in self.log.needed, "rule 5"
+        assert target.version in {each.version for each in self.log.needed}, "rule 5"
         assert target.version not in self.withdrawn, "rule 2"
         self.withdrawn.add(self.log.named[0].version)
         self.change(rules.roll_back(self.log, target, "", 0))
