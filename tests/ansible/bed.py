@@ -229,7 +229,7 @@ class Bed(Hosts):
             # The broker goes by certificates, and ignores these.
             "fleetfed_broker_username": "bed",
             "fleetfed_broker_password": SECRET,
-            "common_packages": self.packages("0.1.0"),
+            "common_packages": self.packages("1.0.0"),
             "common_soak_seconds": 2,
             # A container has its machine's clock and cannot set it.
             "common_require_ntp": False,

@@ -123,7 +123,7 @@ class Plant(Hosts):
             # The brokers go by certificates, and ignore these.
             "fleetfed_broker_username": "plant",
             "fleetfed_broker_password": SECRET,
-            "common_packages": self.packages("0.1.0"),
+            "common_packages": self.packages("1.0.0"),
             "common_require_ntp": False,
             "hub_address": HUB_NAME,
             "coordinator_validation": str(self.directory / "validation.npz"),

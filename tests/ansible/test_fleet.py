@@ -226,24 +226,24 @@ def test_rotate_fails_until_the_renewal_is_signed(bed: Bed) -> None:
 
 def test_failed_upgrade_stops_at_the_first_device_and_rolls_it_back(bed: Bed) -> None:
     old = running_release(bed, FIRST)
-    play = bed.play("upgrade", "--limit", f"{FIRST},{SECOND}", common_packages=bed.packages("0.1.1", "crash"))
+    play = bed.play("upgrade", "--limit", f"{FIRST},{SECOND}", common_packages=bed.packages("1.0.1", "crash"))
     assert play.returncode
     assert "broken on purpose" in play.output
     assert f"stays on {old}" in play.output
     assert running_release(bed, FIRST) == old
     bed.shell(FIRST, f"{JOIN} --check")
-    assert "0.1.1" not in bed.shell(SECOND, "ls /opt/fleetfed/releases")
+    assert "1.0.1" not in bed.shell(SECOND, "ls /opt/fleetfed/releases")
 
 
 def test_upgrade_passes_a_device_that_is_off_and_can_be_undone(bed: Bed) -> None:
     bed.power("stop", FIRST)
-    play = bed.play("upgrade", "--limit", f"!{CLOUD}", common_packages=bed.packages("0.1.2")).succeeded()
+    play = bed.play("upgrade", "--limit", f"!{CLOUD}", common_packages=bed.packages("1.0.2")).succeeded()
     bed.power("start", FIRST)
     assert f'later with --limit {FIRST}"' in play.output
     for host, service in ((HUB, "enroller"), (HUB, "broker"), (HUB, "gateway"), (SECOND, "device")):
-        assert running_release(bed, host, service).startswith("0.1.2-")
+        assert running_release(bed, host, service).startswith("1.0.2-")
     bed.play("upgrade", "--limit", f"{FIRST},{SECOND}").succeeded()
-    assert running_release(bed, SECOND).startswith("0.1.0-")
+    assert running_release(bed, SECOND).startswith("1.0.0-")
     assert_trains(bed, 3)
 
 
