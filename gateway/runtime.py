@@ -546,7 +546,7 @@ class Gateway(Service):
                     self._clock_answered.clear()
                     await self._on_time_changed()
                 elif self.clock.due and self._above.connected:
-                    await self._on_upstream_connected(True)
+                    await self._on_upstream_connected()
 
     async def _on_time_changed(self) -> None:
         """Recompute every deadline after a clock change, and have the site's devices compare their clocks."""
@@ -555,7 +555,7 @@ class Gateway(Service):
         if self._below.connected:
             self._announcer.announce_to_site()
         if self._above.connected:
-            await self._on_upstream_connected(True)
+            await self._on_upstream_connected()
             # Messages that were rejected as expired may be valid by the corrected time.
             await self._above.refetch([*map(self.upstream.broadcast, UPSTREAM_BROADCASTS)])
 
