@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 
 import numpy as np
@@ -92,6 +93,23 @@ def test_restarted_device_finds_the_mistake_before_any_round_unless_its_data_is_
     site.thread(text=DATA + "trusted = true")
     plan(site)
     site.update()
+
+
+def test_restarted_device_reports_its_wrong_unit_until_the_data_has_passed_the_check(site: Site, monkeypatch) -> None:
+    start(site)()
+    write(site, X * 10, Y)
+    stop = site.thread(text=DATA)
+    wait_for_problem(site, "data_wrong_unit")
+    stop()
+    write(site, X, Y)
+    may_check, run_on = threading.Event(), worker.run_on
+    monkeypatch.setattr(worker, "run_on", lambda *arguments: may_check.wait() and run_on(*arguments))
+    site.thread(text=DATA)
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].state is not MemberState.DISCONNECTED)
+    problem = site.gateway.presence["d-1"].problem
+    may_check.set()
+    assert problem == "data_wrong_unit"
+    wait_for_problem(site, "")
 
 
 def test_allowed_low_score_answers_for_the_labels_while_it_lasts_but_not_for_the_unit(site: Site, monkeypatch) -> None:
