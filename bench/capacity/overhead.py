@@ -66,7 +66,7 @@ async def measure(
             async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
                 async for status in client.watch():
                     for entry in history_of(status):
-                        if not found or entry.round > found[-1].round:
+                        if entry.purpose == "train" and (not found or entry.round > found[-1].round):
                             found.append(summarize_round(entry, Metric.ACCURACY))
                     if len(found) >= WARM_UP and not cpu:
                         cpu, before = seconds(fleet), len(found)

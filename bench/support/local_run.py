@@ -114,7 +114,7 @@ async def run(wanted: LocalRun, root: Path) -> tuple[list[RoundSummary], list[li
             async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
                 async for status in client.watch():
                     for entry in history_of(status):
-                        if not found or entry.round > found[-1].round:
+                        if entry.purpose == "train" and (not found or entry.round > found[-1].round):
                             found.append(summarize_round(entry, model.card.metric))
                     if status.state in ("finished", "paused"):
                         break

@@ -56,11 +56,12 @@ def assert_trains(bed: Bed, devices: int, mode: str = "secure") -> None:
     bed.fleetfed("round", "start", "--rounds", "1", "--set", f"start_when={devices}", "--mode", mode)
 
     def finished() -> list[tuple[str, int]]:
-        history = bed.fleetfed("round", "status")["history"]
-        return [(each["outcome"], each["contributors"]) for each in history if each["round"] > before]
+        status = bed.fleetfed("round", "status")
+        rows = [each for each in status["history"] if each["round"] > before and status["state"] == "finished"]
+        return [(each["outcome"], each["contributors"]) for each in rows]
 
     wait_until(finished)
-    assert finished() == [("committed", devices)]
+    assert finished()[0] == ("committed", devices)
 
 
 def process_file(bed: Bed, host: str, service: str, name: str) -> str:

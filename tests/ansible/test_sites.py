@@ -99,7 +99,9 @@ def train(plant: Plant, rounds: int) -> None:
     plant.run("mosquitto_pub", *login, "--key", f"{tls}/key.pem", "-q", "1", "-t", topic, "-m", request).succeeded()
 
     def finished() -> list[dict[str, Any]]:
-        return [row for row in plant.fleetfed("round", "status")["history"] if row["round"] > before]
+        status = plant.fleetfed("round", "status")
+        rows = [row for row in status["history"] if row["round"] > before and row["purpose"] == "train"]
+        return rows if status["state"] == "finished" else []
 
     wait_until_equal(lambda: len(finished()), rounds)
     assert [(row["outcome"], row["contributors"]) for row in finished()] == [("committed", len(DEVICES))] * rounds

@@ -36,8 +36,8 @@ async def test_a_query_prints_the_reply_unchanged_as_json(
 
 
 async def test_rounds_are_started_paused_resumed_and_aborted(shell: Shell) -> None:
-    assert "state collecting round 2 rounds 3" in await shell("round start --rounds 3 --set training.epochs=2")
+    assert "state collecting round 3 rounds 3" in await shell("round start --rounds 3 --set training.epochs=2")
     assert "state collecting" in await shell("round pause")
     assert json.loads(await shell("round resume --json"))["rounds"] == 3
     assert "state paused" in await shell("round abort --reason 'wrong rate'")
-    assert "round 2 aborted: wrong rate" in await shell("round status")
+    assert "round 3 aborted: wrong rate" in await shell("round status")

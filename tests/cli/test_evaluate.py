@@ -45,7 +45,7 @@ async def test_evaluate_waits_for_its_round_and_creates_no_version(
     assert shown.startswith("version 2 on 3 devices: accuracy 0.7")
     assert "30 held-out examples" in shown
     row = json.loads(await shell("round evaluate --json"))
-    assert (row["round"], row["evaluates"], row["version"]) == (3, 2, 0)
+    assert (row["round"], row["evaluates"], row["version"]) == (4, 2, 0)
 
 
 @pytest.mark.usefixtures("shell")
@@ -54,7 +54,7 @@ async def test_an_aborted_evaluation_fails(
 ) -> None:
     while_it_waits(monkeypatch, lambda: world.ask(Command.ROUND_ABORT, reason="not now"))
     code, answer = await asyncio.to_thread(call, capsys, "round", "evaluate")
-    assert (code, answer["detail"].startswith("round 2 was aborted: not now")) == (1, True)
+    assert (code, answer["detail"].startswith("round 3 was aborted: not now")) == (1, True)
 
 
 def test_evaluation_reports_when_no_device_has_held_out_examples() -> None:

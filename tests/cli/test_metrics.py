@@ -18,7 +18,7 @@ async def test_model_metrics_are_printed_once_devices_report_counts(shell: Shell
     await shell("round start --rounds 1 --monitor recall")
     await world.run_round(north)
     text = await shell("model metrics --matrix")
-    assert "version 2 on the held-out examples of 5 devices" in text
+    assert "version 3 on the held-out examples of 5 devices" in text
     assert "class support precision recall f1 iou 0 500 0.600 0.600 0.600 0.429" in text
     assert "0 300 200 0 0 0 1 0 300 200" in text
     assert "north 5 0.600" in text

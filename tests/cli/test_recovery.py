@@ -41,11 +41,11 @@ async def test_restore_of_a_live_backup_reports_the_replaced_database(
 ) -> None:
     file = config.with_name("fleet.tar")
     assert run(["coordinator", "backup", str(file), "-c", str(config)]) == 0
-    assert capsys.readouterr().out == f"{file}: version 2, round 1, {file.stat().st_size:,} bytes\n"
+    assert capsys.readouterr().out == f"{file}: version 2, round 2, {file.stat().st_size:,} bytes\n"
     await world.close()
     assert run(["coordinator", "restore", str(file), "-c", str(config)]) == 0
     (replaced,) = world.config.state.glob("replaced-*")
-    assert f"version 2, round 1.\nThe previous database is in {replaced}." in capsys.readouterr().out
+    assert f"version 2, round 2.\nThe previous database is in {replaced}." in capsys.readouterr().out
     assert call(capsys, "coordinator", "backup", file, "-c", config)[1]["version"] == 2
     shutil.rmtree(world.config.state)
     code, answer = call(capsys, "coordinator", "restore", file, "-c", config)

@@ -14,6 +14,7 @@ from fleetfed_testing.small_models import small_model, with_output, write_model
 
 from fleetfed.cli.app import run
 from fleetfed.cli.control import ask
+from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control import commands
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
@@ -29,21 +30,19 @@ async def test_promote_rollback_and_hold_commands_print_their_result(shell: Shel
 
 async def test_list_shows_both_scores_and_the_decision_for_each_candidate(shell: Shell, world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
-    north.scores[world.manifest().releases[0].sha256] = 0.5
-    for correct in (9, 8):
-        north.correct = correct
-        await world.ask(Command.ROUND_START, rounds=1)
-        await world.run_round(north)
+    north.answers = {"comparison": Comparison(examples=10, candidate=0.8, release=0.9)}
+    await world.ask(Command.ROUND_START, rounds=1)
+    await world.run_round(north)
     listed = await shell("release list")
-    for part in ("3 rejected", "0.8 0.9 (version 2)", "0.9 0.5 (version 1)", "passed the gate"):
+    for part in ("3 rejected", "0.8 0.9 (version 2)", "0.5 0.5 (version 1)", "passed the gate"):
         assert part in listed
 
 
 @pytest.mark.long
 async def test_a_hold_is_shown_until_it_is_lifted(shell: Shell) -> None:
-    assert "Automatic releases are paused" in await shell("release hold")
-    assert "Automatic releases are paused" in await shell("release list")
-    assert "paused" not in await shell("release hold --off")
+    assert "Automatic releases are held" in await shell("release hold")
+    assert "Automatic releases are held" in await shell("release list")
+    assert "Automatic releases" not in await shell("release hold --off")
 
 
 @pytest.mark.long

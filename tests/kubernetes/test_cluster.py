@@ -64,6 +64,7 @@ def train(cluster: Cluster, rounds: int) -> None:
     before = cluster.round()["version"]
     cluster.operator("round", "start", f"--rounds={rounds}")
     cluster.until(f"{rounds} more versions", lambda: cluster.round()["version"] == before + rounds)
+    cluster.until("the end of the run", lambda: cluster.round()["state"] == "finished")
 
 
 def state(cluster: Cluster, pod: str) -> str:
@@ -80,7 +81,7 @@ def test_an_operator_outside_the_cluster_trains_a_model_in_secure_rounds(cluster
     status = cluster.round()
     assert status["settings"]["aggregation"]["mode"] == "secure"
     assert status["gateways_ready"] == 2
-    assert [row["contributors"] for row in status["history"]] == [3, 3, 3]
+    assert [row["contributors"] for row in status["history"] if row["version"]] == [3, 3, 3]
     assert restarts(cluster) == {"hub-0": 0, "gateway-0": 0, "coordinator-0": 0}
 
 
@@ -126,7 +127,7 @@ def test_the_standby_finishes_the_open_round_of_a_killed_coordinator(cluster: Cl
     taken = cluster.until("the takeover", lambda: state(cluster, "coordinator-1") != "standby")
     print(f"the standby took over after {taken:.0f} s")
     cluster.until("the round's end", lambda: cluster.round()["version"] > before["version"])
-    row = cluster.round()["history"][-1]
+    row = [each for each in cluster.round()["history"] if each["version"]][-1]
     assert (row["round"], row["outcome"], row["contributors"]) == (before["round"] + 1, "committed", 3)
 
     # This version is older than the standby's volume, so it can only come from S3.

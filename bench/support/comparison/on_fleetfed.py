@@ -82,7 +82,8 @@ async def _train(job: Job, fleet: FleetProcesses, port: int) -> NDArray[np.float
     async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
         async for status in client.watch():
             for row in history_of(status):
-                rounds[row.round] = summarize_round(row, CARD.metric)
+                if row.purpose == "train":
+                    rounds[row.round] = summarize_round(row, CARD.metric)
             if status.state in ("finished", "paused"):
                 break
     counts = [each.participants for each in rounds.values()]

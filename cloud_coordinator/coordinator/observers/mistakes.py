@@ -68,7 +68,7 @@ class MistakeObserver(Observer):
 
     def _tracked(self) -> ReleaseLog:
         log = self.registry.releases
-        if not (log.wrong_unit or log.ignores_wrong_unit or self._count(DataProblem.WRONG_UNIT)):
+        if not (log.wrong_unit or self._count(DataProblem.WRONG_UNIT)):
             return log
         if self._is_validated:
             return rules.track_wrong_unit(log, {}, devices=0, is_resolved=lambda *_: True)

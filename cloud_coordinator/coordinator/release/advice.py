@@ -18,7 +18,9 @@ NOT_COMPARED_REASON: Final = (
     "nothing has compared it with the file that applications have. With differential privacy, or if the devices cannot "
     "compare, only a [validation] set can"
 )
-NOT_EVALUATED_REASON: Final = "the round that was to compare it has failed. See `fleetfed round list` for the cause"
+NOT_EVALUATED_REASON: Final = (
+    "the round that was to compare it has failed, or could not open. See `fleetfed round list`"
+)
 NEAR_CHANCE_REASON: Final = (
     "the original scores near chance, so the fleet may have learned a wrong class order or input. If the data is "
     "right, start the rounds with --allow-low-score"

@@ -43,7 +43,8 @@ class Wait(StrEnum):
 
 def holds(log: ReleaseLog, version: int = NEXT_VERSION) -> list[Wait]:
     """Return what forbids the automatic release of a version, whatever it scores. The default is the next one."""
-    causes = {Wait.HOLD: log.held, Wait.WITHDRAWN: log.withdrawn_ancestor(version), Wait.WRONG_UNIT: log.wrong_unit}
+    wrong_unit = log.wrong_unit and not log.ignores_wrong_unit
+    causes = {Wait.HOLD: log.held, Wait.WITHDRAWN: log.withdrawn_ancestor(version), Wait.WRONG_UNIT: wrong_unit}
     return [cause for cause, applies in causes.items() if applies]
 
 
@@ -70,12 +71,25 @@ def is_due(log: ReleaseLog, version: int, config: ReleaseConfig, *, is_last: boo
     return is_last or version >= max([released, *asked]) + config.every
 
 
+def freed_candidate(log: ReleaseLog) -> int:
+    """Return the waiting candidate once no trial and no hold keeps it waiting, and else 0."""
+    return 0 if not log.waiting or log.canary is not None or holds(log, log.waiting) else log.waiting
+
+
 def decide(log: ReleaseLog, evidence: Evidence, config: ReleaseConfig) -> Decision | None:
     """Decide about a candidate. Return None to leave it to a later round or to an operator."""
     decision = gate.decide(evidence, lost=log.lost, tolerance=config.tolerance)
     if decision is None or decision.rejection or not evidence.arrived_trained:
         return decision
-    doubt = advice.NOT_COMPARED_REASON if decision.scores is None else evidence.doubt
+    original = evidence.near_chance_original
+    # A release that was trained from such an original shows that an operator has accepted the data.
+    is_accepted = original != log.active_version and log.lineage.descends(log.active_version, original)
+    doubts = {
+        advice.NOT_COMPARED_REASON: decision.scores is None,
+        advice.ADDED_CLASS_REASON: evidence.lacks_old_classes,
+        advice.NEAR_CHANCE_REASON: original and not is_accepted,
+    }
+    doubt = next((reason for reason, applies in doubts.items() if applies), "")
     return replace(decision, rejection=doubt, is_doubted=True) if doubt else decision
 
 
@@ -83,9 +97,7 @@ def apply(
     log: ReleaseLog, decision: Decision, release: Release | None, config: ReleaseConfig, now: Milliseconds
 ) -> ReleaseLog:
     """Carry out a decision. ``release`` is the candidate's, for all devices, unless the decision rejects it."""
-    if holds(log, decision.version):
-        return replace(log, waiting=0)
-    if log.canary is not None:
+    if log.canary is not None or holds(log, decision.version):
         return replace(log, waiting=decision.version)
     log = replace(log, waiting=0)
     if release is None:
@@ -110,7 +122,7 @@ def promote(log: ReleaseLog, release: Release, now: Milliseconds, *, withdraws: 
     if withdraws is not None:
         log = log.withdraw(log.named[0].version, withdraws)
     elif not release.is_canary:
-        for newer in (named.version for named in log.named if named.version > release.version):
+        for newer in sorted(version for version in log.usable_versions if version > release.version):
             log = log.withdraw(newer, f"an operator released the older version {release.version}")
     return log.add(release, now=now, reason="released by an operator")
 
@@ -124,15 +136,13 @@ def roll_back(log: ReleaseLog, target: Release | None, reason: str, now: Millise
 
 def resume(log: ReleaseLog) -> ReleaseLog:
     """End an operator's hold. Without one, end the wait for a wrong unit, although devices may still report it."""
-    if log.held or not log.wrong_unit:
-        return replace(log, held=False)
-    return replace(log, wrong_unit={}, ignores_wrong_unit=True)
+    return replace(log, held=False) if log.held else replace(log, ignores_wrong_unit=bool(log.wrong_unit))
 
 
 def end_trial(log: ReleaseLog, verdict: Verdict, now: Milliseconds) -> ReleaseLog:
     """Promote, roll back or skip the canary release, given its devices' reports. During a hold, it stays a canary."""
     assert log.canary is not None
-    release = log.canary.release
+    release, lost = log.canary.release, log.canary.lost
     if verdict.untested:
         return log.mark_canary(untested=verdict.untested).end_canary(ReleaseStage.SKIPPED, verdict.untested.reason, now)
     if verdict.is_worse:
@@ -147,7 +157,7 @@ def end_trial(log: ReleaseLog, verdict: Verdict, now: Milliseconds) -> ReleaseLo
         return log.end_canary(ReleaseStage.WORSE, str(verdict), now)
     if holds(log, release.version):
         return log.mark_canary(judged=True)
-    return log.add(release.for_all, now=now, lost=log.canary.lost)
+    return log.add(release.for_all, now=now, lost=lost)
 
 
 def trial_end_time(log: ReleaseLog, config: ReleaseConfig) -> Milliseconds | None:
@@ -171,11 +181,13 @@ def track_wrong_unit(
         is_resolved: Returns whether a device at a site has good data again, or has left the fleet.
     """
     is_widespread = len(reporting) >= max(_MIN_WRONG_UNIT_DEVICES, _MIN_WRONG_UNIT_FRACTION * devices)
-    if log.ignores_wrong_unit and is_widespread:
-        return log
     reporters = {name: site for name, site in log.wrong_unit.items() if not is_resolved(name, site)}
+    is_ignored = log.ignores_wrong_unit
+    # An operator's answer covers the reporters of that time. Reports of only other devices begin a new wait.
+    if is_ignored and is_widespread and reporters.keys().isdisjoint(reporting):
+        reporters, is_ignored = {}, False
     if is_widespread:
         reporters = dict(islice((reporters | dict(reporting)).items(), MAX_WRONG_UNIT_REPORTERS))
     if len(reporters) < _MIN_WRONG_UNIT_DEVICES:
-        reporters = {}
-    return replace(log, wrong_unit=reporters, ignores_wrong_unit=False)
+        reporters, is_ignored = {}, False
+    return replace(log, wrong_unit=reporters, ignores_wrong_unit=is_ignored)

@@ -61,7 +61,7 @@ async def test_committed_round_updates_round_and_site_metrics(worlds: Callable[.
     assert opened.value("fleetfed_rounds_to_target") is None
     await told(world, north, round=1, expected=4, answered=3, ready=3, devices=5, lost=1, model_version=1)
     await told(world, south, round=1, expected=4, answered=2, model_version=1)
-    await world.run_round(north, south)
+    await world.run_round(north, south, then_compare=False)
 
     seen = look(world)
     assert seen.value("fleetfed_rounds_total", "committed") == 1

@@ -188,8 +188,8 @@ async def test_rounds_over_a_real_broker_publish_versions_and_status(tmp_path: P
         await eventually(lambda: MemberState.DISCONNECTED in north.node)
     latest = north.manifests[-1]
     assert latest.version == 4
-    assert [row["contributors"] for row in north.statuses[-1].history] == [5, 5, 5]
-    assert [receipt.reason for receipt in north.receipts] == [None] * 3
+    assert [row["contributors"] for row in north.statuses[-1].history] == [5] * 4
+    assert [receipt.reason for receipt in north.receipts] == [None] * 4
     written = json.loads((tmp_path / "state" / "status.json").read_text())
     assert written["model_sha256"] == latest.sha256.hex()
     assert written["model_version"] == 4
@@ -232,8 +232,8 @@ async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
     # Although it starts rounds automatically, it has published neither its version 1 nor a plan.
     assert {(each.version, each.sha256) for each in north.manifests[seen:]} == {(5, latest.sha256)}
     assert [each.file for each in north.manifests[-1].releases] == [each.file for each in latest.releases]
-    assert sorted(plan.round for plan in north.plans.values()) == [1, 2, 3]
-    assert (north.statuses[-1].state, north.statuses[-1].round) == ("paused", 3)
+    assert sorted(plan.round for plan in north.plans.values()) == [1, 2, 3, 4]
+    assert (north.statuses[-1].state, north.statuses[-1].round) == ("paused", 4)
 
 
 @pytest.mark.long

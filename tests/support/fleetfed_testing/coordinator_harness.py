@@ -272,8 +272,8 @@ class World:
 
     # --- Whole rounds -------------------------------------------------------------------------------------------------
 
-    async def run_round(self, *gateways: ScriptedGateway, seed: int = 0, evaluates: bool = True) -> None:
-        """All gateways propose, then reveal. With ``evaluates``, so they do in an evaluation that closes the run."""
+    async def run_round(self, *gateways: ScriptedGateway, seed: int = 0, then_compare: bool = True) -> None:
+        """All gateways propose, then reveal. After a run's last round, they also compare its version if asked to."""
         plan, plan_hash, ring = self.plan()
         for gateway in gateways:
             updates = gateway.train(plan, plan_hash, ring, seed=seed)
@@ -283,14 +283,11 @@ class World:
         for gateway in gateways:
             commit, commit_hash, _ = self.commits(gateway.name)[-1]
             await self.deliver(gateway.name, Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
-        if (
-            evaluates
-            and plan.trains
-            and self.coordinator.registry.releases.waiting
-            and self.coordinator.machine.run.measurement
-        ):
-            await self.pass_time(0 if self.state() is State.COLLECTING else 250)
-            await self.run_round(*gateways, seed=seed)
+        request = self.coordinator.machine.run.measurement
+        if then_compare and plan.trains and request is not None and request.watch:
+            await self.pass_time(250)
+            if self.state() is State.COLLECTING:
+                await self.run_round(*gateways, seed=seed)
 
     # --- Operators ----------------------------------------------------------------------------------------------------
 

@@ -141,10 +141,9 @@ class Processes:
         before = self.ask("round status", task)["round"]
         self.ask(f"round start --rounds {rounds} {options}", task)
         history = self.finished_rounds(before + rounds, task)
-        # A round that evaluates the last version may follow.
-        self.wait("the end of the run", lambda: not self.ask("round status", task).get("evaluating"))
         rows = [history[before + 1 + n] for n in range(rounds)]
         assert all(row.get("version") for row in rows), f"{rows}\n{self._ends_of_logs()}"
+        self.wait("the end of the run", lambda: self.ask("round status", task)["state"] in ("finished", "paused"))
         return rows
 
     def release(self, version, states, task="default"):

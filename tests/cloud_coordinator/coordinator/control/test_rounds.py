@@ -171,7 +171,7 @@ async def test_plain_run_continues_with_masks_once_the_policy_requires_them(
     await world.join(north)
     await world.run_round(north)
     status = (await world.ask(Command.ROUND_STATUS)).result
-    assert [(row["mode"], row["version"]) for row in status["history"]] == [("plain", 2), ("secure", 3)]
+    assert [(row["mode"], row["version"]) for row in status["history"]] == [("plain", 2), ("secure", 3), ("secure", 0)]
     assert (status["settings"]["aggregation"]["mode"], status["settings"]["aggregation"]["weight_cap"]) == (
         "secure",
         50,

@@ -14,7 +14,7 @@ from fleetfed.shared.wire.messages import Command
 @pytest.mark.long
 async def test_status_reports_round_history_across_restart(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=1)
-    await world.run_round(north)
+    await world.run_round(north, then_compare=False)
     status = (await world.ask(Command.ROUND_STATUS)).result
     (row,) = status["history"]
     assert (row["outcome"], row["version"], row["contributors"]) == ("committed", 2, 3)

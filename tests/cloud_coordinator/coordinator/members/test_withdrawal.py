@@ -44,7 +44,7 @@ async def test_deleted_files_and_lost_rounds_are_reported(world: World, north: S
     await train(world)
     store = world.coordinator.context.store
     store.forget_files(keep=2)
-    store.update_round(replace(store.rounds(limit=3)[-1], outcome=LOST_OUTCOME))
+    store.update_round(replace(store.round(1), outcome=LOST_OUTCOME))
     results = [withdraw(store, device) for device in ("c", "a", "unknown")]
     found = [(each.last_version_without, each.kept, each.uncertain) for each in results]
     assert found == [(2, False, True), (1, False, False), (0, False, True)]

@@ -35,7 +35,7 @@ async def test_each_seed_is_opened_once(worlds: Any, monkeypatch: pytest.MonkeyP
     world = worlds(rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
-    await world.run_round(gateway)
+    await world.run_round(gateway, then_compare=False)
     assert world.store.latest_version().contributors == counted.call_count == len(DEVICES)
 
 
@@ -97,7 +97,7 @@ async def test_a_sum_with_blinded_held_out_scores_counts_without_them(worlds: An
     words = ring.layout.pack(first.values, ring.meta.blind_missing_holdout(first.meta, np.random.default_rng(1).bytes))
     updates.append(blinded.update(first.device, plan, plan_hash, ring, words=words))
     with mock.patch.object(blinded, "train", return_value=updates):
-        await world.run_round(blinded, other)
+        await world.run_round(blinded, other, then_compare=False)
     row = (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
     assert (row["contributors"], row["holdout_accuracy"]) == (len(DEVICES), 0.8)
     assert "no held-out score came from a." in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])

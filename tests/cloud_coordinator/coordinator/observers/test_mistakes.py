@@ -156,3 +156,15 @@ async def test_status_says_that_a_site_is_too_small_because_of_a_mistake(fleet: 
     assert describe_shortage(short_site).endswith("so it is excluded (data wrong labels: 1)")
     assert "--allow-low-score" in remedy(short_site)
     assert f"({LABELS}): d0-3" in await fleet.warnings()
+
+
+@pytest.mark.long
+async def test_operators_answer_to_a_wrong_unit_outlasts_a_restart(fleet: Fleet) -> None:
+    await report(fleet, UNIT, UNIT)
+    await fleet.world.pass_time(1)
+    await fleet.world.ask(Command.RELEASE_HOLD, held=0)
+    await fleet.world.restart()
+    await fleet.world.pass_time(1_000)
+    await fleet.world.join(*fleet.sites)
+    await report(fleet, UNIT, UNIT)
+    assert await releases_advance(fleet)

@@ -16,4 +16,5 @@ async def test_only_the_first_round_with_other_settings_is_marked(world: World, 
         await world.restart()
         await world.join(north)
     rows = (await world.ask("round.status")).result["history"]
-    assert [row.get("changed_settings") for row in rows] == [None, None, None, ["aggregation.weight_cap = 60"], None]
+    changes = {row["version"]: row["changed_settings"] for row in rows if "changed_settings" in row}
+    assert changes == {5: ["aggregation.weight_cap = 60"]}

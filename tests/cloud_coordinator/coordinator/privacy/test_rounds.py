@@ -92,7 +92,7 @@ async def test_privacy_status_counts_rounds_without_dp(tmp_path: Path) -> None:
     for _ in range(2):
         await world.run_round(plain)
     assert (await world.ask(Command.ROUND_START, privacy={"participations": 10})).error == ""
-    assert (await world.ask(Command.ROUND_STATUS)).result["privacy"]["rounds_without_privacy"] == 2
+    assert (await world.ask(Command.ROUND_STATUS)).result["privacy"]["rounds_without_privacy"] == 3
     await world.close()
 
 

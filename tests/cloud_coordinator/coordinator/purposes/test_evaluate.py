@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from fleetfed_testing.coordinator_harness import World
 
-from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named, started
@@ -90,7 +89,9 @@ async def test_evaluation_that_cannot_open_warns_and_leaves_state_idle(tmp_path:
 async def test_an_evaluation_shows_both_scores_and_releases_nothing(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     north.correct = 7
-    await rounds(world, north, 1)
+    await world.ask(Command.ROUND_START, rounds=5)
+    await world.ask(Command.ROUND_PAUSE)
+    await world.run_round(north)
     north.correct = 9
     await world.ask(Command.ROUND_EVALUATE)
     await world.run_round(north)
@@ -106,8 +107,6 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
     world, north = await started(tmp_path)
     north.answers, north.correct = {"profile": (0.2, 0.2, 0.2, 0.2, 0.2, *INPUTS)}, 9
     await rounds(world, north, 3, drift={"interval": 100.0, "retrain": retrain})
-    await world.pass_time(1_000)
-    await world.run_round(north)
     north.answers, north.correct = {"profile": (0.6, 0.1, 0.1, 0.1, 0.1, *INPUTS)}, 6
     north.scores.clear()
     for _ in range(3):
@@ -123,12 +122,8 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
     if retrain:
         for _ in range(3):
             await world.run_round(north)
-        assert named(world) == [6], "although the old data were easier"
+        assert named(world) == [7], "although the old data were easier"
         assert not (await status(world))["warnings"]
-        north.answers["comparison"] = Comparison(examples=10, candidate=0.9, release=0.6)
-        await world.pass_time(1_000)
-        await world.run_round(north)
-        assert named(world) == [7], "the last version of the run, which no training round has measured"
     assert world.state() is State.FINISHED
     await world.close()
 

@@ -122,7 +122,9 @@ async def test_a_new_database_that_catches_up_releases_nothing_new(start: Start,
 
 async def test_hold_of_a_rollback_after_the_backup_ends_with_the_command_that_the_status_names(start: Start) -> None:
     fleet, new = start("fleet", rounds=plain_rounds(weight_cap=50, rounds=3)), start("new", autostart=False)
+    await fleet.ask(Command.RELEASE_HOLD)
     await train(fleet, 3)
+    await fleet.ask(Command.RELEASE_HOLD, held=0)
     for version in (2, 4):
         await fleet.ask(Command.RELEASE_PROMOTE, version=version)
     await fleet.ask(Command.RELEASE_ROLLBACK)
@@ -138,7 +140,7 @@ async def test_hold_of_a_rollback_after_the_backup_ends_with_the_command_that_th
     assert "`fleetfed model rollback 2`" in (await new.ask(Command.RELEASE_LIST)).result["rollback_hold"]
     assert not (await new.ask(Command.MODEL_ROLLBACK, version=2)).error
     assert new.manifest().sha256 == fleet.store.version(2).sha256
-    assert not new.coordinator.registry.releases.is_held
+    assert not new.coordinator.registry.releases.withdrawn_ancestor()
     assert new.coordinator.registry.releases.continues_release(new.coordinator.versions.latest)
     # Only a quarantine without an operator is reported as automatic.
     assert new.coordinator.shared.decisions.quarantine.devices["a"].by

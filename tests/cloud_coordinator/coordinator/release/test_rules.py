@@ -91,7 +91,11 @@ class Releases(RuleBasedStateMachine):
             scores = PairedScores(
                 metric=Metric.ACCURACY, candidate=0.5 + gain, release=0.5, release_version=self.active, held_out=True
             )
-        evidence = Evidence(version=version, scores=scores, continues_release=True, arrived_trained=True, doubt=doubt)
+        facts = {"continues_release": True, "arrived_trained": True, "lacks_old_classes": doubt == "added class"}
+        original = min(self.ancestors(version)) if doubt == "near chance" else 0
+        if original in self.ancestors(self.active) - {self.active}:
+            doubt = ""
+        evidence = Evidence(version=version, scores=scores, near_chance_original=original, **facts)
         decision = rules.decide(self.log, evidence, CONFIG)
         log = rules.apply(self.log, decision, None if decision.rejection else release(version), CONFIG, 0)
         if doubt or gain is None or gain < 0:
@@ -100,7 +104,10 @@ class Releases(RuleBasedStateMachine):
             assert rules.waits(log), "rule 4"
         self.automatically(log)
 
-    @rule(gain=st.sampled_from([0.1, 0.1, 0.1, -0.1, None]), doubt=st.sampled_from(["", "", "", "near chance"]))
+    @rule(
+        gain=st.sampled_from([0.1, 0.1, 0.1, -0.1, None]),
+        doubt=st.sampled_from(["", "", "", "", "near chance", "added class"]),
+    )
     def train(self, gain, doubt):
         self.parents[self.latest + 1] = self.latest
         self.decide(self.latest, gain, doubt)
@@ -115,7 +122,8 @@ class Releases(RuleBasedStateMachine):
     def promote(self, back, is_canary):
         version = self.pick(back)
         if not is_canary:
-            self.withdrawn.update(each.version for each in self.log.named if each.version > version)
+            given = {*self.for_all, *(each.version for each in self.log.named)}
+            self.withdrawn.update(each for each in given | self.log.usable_versions if each > version)
         chosen = release(version, sites=(f"site-{back}",) * is_canary)
         self.change(rules.promote(self.log, chosen, 0))
         assert self.log.named[0].version == version, "rule 5"
@@ -140,8 +148,11 @@ class Releases(RuleBasedStateMachine):
         self.automatically(rules.end_trial(self.log, VERDICTS[verdict], 0))
         if self.log.canary is not None:
             assert rules.waits(self.log), "rule 4"
-        elif self.log.waiting:
-            self.decide(self.log.waiting, 0.1)
+
+    @precondition(lambda self: rules.freed_candidate(self.log))
+    @rule()
+    def decide_the_waiting_candidate(self):
+        self.decide(self.log.waiting, 0.1)
 
     @rule(held=st.booleans())
     def hold(self, held):

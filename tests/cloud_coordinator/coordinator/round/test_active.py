@@ -36,7 +36,7 @@ async def test_round_secret_is_wiped_from_disk_when_the_round_ends(worlds: Any, 
         await world.run_round(gateway)
     else:
         await world.ask(Command.ROUND_ABORT, reason="test")
-    assert world.end().outcome is outcome
+    assert world.store.round(1).outcome == outcome
     assert traces(world.directory, secret) == []
     assert world.coordinator.active.updates.secret is None
 

@@ -112,9 +112,12 @@ async def test_holdout_divergence_restores_the_last_good_version(world: World, n
     north.correct = 9
     await rounds(world, north, 6)
     good = world.manifest()
-    await rounds(world, north, 1, training={"learning_rate": 100.0})
+    await world.ask(Command.ROUND_START, rounds=1, training={"learning_rate": 100.0})
+    await world.run_round(north, then_compare=False)
     diverged = world.manifest()
     north.correct = 1
+    await world.pass_time(250)
+    await world.run_round(north)
     await rounds(world, north, 2)
     restored = world.manifest()
     assert restored.version == diverged.version + 2
@@ -182,9 +185,9 @@ async def test_a_negative_loss_that_is_monitored_pauses_nothing(world: World, no
 async def test_training_that_diverges_on_most_devices_stops_the_rounds(world: World, north: ScriptedGateway) -> None:
     north.correct = 9
     await rounds(world, north, 6)
-    good = world.store.version(world.manifest().version - 1)
-    assert good is not None
+    good = world.manifest()
     assert (await world.ask(Command.ROUND_START, rounds=3, training={"learning_rate": 50.0})).error == ""
+    await world.run_round(north)
     plan, plan_hash, _ = world.plan()
     proposal = north.propose(plan, plan_hash, [], declined={DeclineReason.DIVERGED.value: 3})
     await world.deliver("north", Verb.PROPOSE, proposal)

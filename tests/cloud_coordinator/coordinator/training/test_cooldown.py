@@ -90,6 +90,7 @@ async def test_run_that_diverges_after_a_cooled_release_keeps_full_honest_steps_
     await world.join(ScriptedGateway(world.fleet, "north", DEVICES))
     for _ in range(8):
         await play(world)
+    await world.ask(Command.ROUND_ABORT)
     assert world.state() is State.FINISHED
     await world.ask(Command.ROUND_START, rounds=100, cooldown=0.25)
     for _ in range(3):

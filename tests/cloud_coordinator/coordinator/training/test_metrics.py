@@ -52,7 +52,7 @@ async def test_monitored_metric_drives_the_target_and_releases(tmp_path: Path) -
     assert not {"recall", "holdout_recall"} & world.manifest().metrics.keys()
     await play(world, north, 0.85)
     await world.restart()
-    assert (world.state(), named(world)) == (State.FINISHED, [4])
+    assert (world.state(), named(world)) == (State.FINISHED, [5])
     await world.close()
 
 
@@ -86,7 +86,7 @@ async def test_class_counts_give_a_baseline_that_only_operators_see_exactly(
 async def test_unmeasured_monitored_metric_produces_a_warning(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     await world.ask(Command.ROUND_START, rounds=1, monitor="auc")
-    await world.run_round(north)
+    await world.run_round(north, then_compare=False)
     (warning,) = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
     assert warning.startswith("round 1 did not measure auc")
     await world.close()
@@ -100,7 +100,7 @@ async def test_a_release_from_before_the_run_is_compared_in_the_new_metric(tmp_p
     await world.ask(Command.ROUND_START, rounds=1, monitor="recall")
     await world.pass_time(2_000)
     await play(world, north, 0.5)
-    assert named(world) == [2]
+    assert named(world) == [3]
     await world.close()
 
 

@@ -47,7 +47,8 @@ async def restarts(directory: Path, events: dict[int, str], *, during_round: boo
         if number in events and during_round:
             await exclude(world, events[number])
         await world.restart()
-        await world.run_round(north)
+        await world.run_round(north, then_compare=False)
+        await world.ask(Command.ROUND_ABORT)
         if number > 2 and not had_momentum(world):
             plain.append(number)
     await world.close()

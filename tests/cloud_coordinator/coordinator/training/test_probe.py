@@ -62,10 +62,9 @@ async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path:
     ):
         assert "keys policy allow-model" in rejected.detail
     coordinator = world.coordinator
-    assert (
-        coordinator.registry.releases.keep_allowed(coordinator.context.verifier.policy.allows_card).needed
-        == coordinator.registry.releases.named
-    )
+    assert not coordinator.registry.releases.keep_allowed(
+        coordinator.context.verifier.policy.allows_card
+    ).rollback_target
     await world.ask(Command.RELEASE_ROLLBACK)
     coordinator.context.verifier.check_manifest(world.manifest())
     coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, other_cards=OtherCards.NONE, cards=(bytes(32),))
