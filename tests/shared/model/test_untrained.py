@@ -144,7 +144,8 @@ async def test_the_first_release_is_a_trained_version(world: World, north: Scrip
     await rounds(world, north, 1)
     assert named(world) == [], "only the random version has a score"
     await rounds(world, north, 1)
-    assert named(world) == [2]
+    assert named(world) == [3]
+    await world.ask(Command.RELEASE_ROLLBACK)
     assert (await world.ask(Command.RELEASE_ROLLBACK)).error == "nothing_before"
     assert named(world) == [2]
 
@@ -175,7 +176,7 @@ async def test_a_model_trained_elsewhere_is_released_and_is_a_rollback_target(
 ) -> None:
     await world.publish(write_model(tmp_path / "trained", seed=2))
     assert named(world) == [2]
-    await rounds(world, north, 2)
+    await rounds(world, north, 1)
     assert named(world) == [3]
     await world.ask(Command.RELEASE_ROLLBACK)
     assert named(world) == [2]
