@@ -43,13 +43,13 @@ async def test_fleet_metrics_match_the_metrics_of_the_pooled_data(tmp_path: Path
         assert recorder.calls[1:] == [*before.history, before]
         run = fleet.fit(1, metrics=["auc", "perplexity"], monitor="f1")
         x, y = held_out(parts.values(), 0.2)
-        assert_equal_to_sklearn(run.metrics.holdout, y, before.predict(x))
+        assert_equal_to_sklearn(run.metrics.holdout, y, run.predict(x))
         assert run.history[0]["holdout_f1"] == pytest.approx(before.evaluate(x, y)["f1"])
         assert run.best.sha256 == before.sha256
         assert len(run.metrics.sites) == 2
         for site in run.metrics.sites:
             x, y = held_out((parts[each.id] for each in local.tree.devices if each.site == site), 0.2)
-            assert_equal_to_sklearn(fleet.metrics(site).holdout, y, before.predict(x))
+            assert_equal_to_sklearn(fleet.metrics(site).holdout, y, run.predict(x))
 
         exact = np.mean([run.evaluate(*held_out([each], 0.2))["accuracy"] for each in parts.values()])
         privacy = {"mechanism": "devices", "honest": 2, "epsilon": 1000, "participations": 1}

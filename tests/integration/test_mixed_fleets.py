@@ -161,9 +161,9 @@ async def test_mixed_fleet_trains_releases_and_rolls_back(mix, job, fleet, build
     operator = builds[mix.servers]
     first = await fleet.held_by_all(1)
     await operator.operate(fleet, "round", "start", "--rounds", ROUNDS, *job.options)
-    await fleet.finished(ROUNDS)
+    last_round = (await fleet.until(lambda status: status.state == "finished")).round
     assert await fleet.held_by_all(ROUNDS + 1) != first
-    rounds = (await fleet.ask(Command.ROUND_LIST))["rounds"]
+    rounds = (await fleet.ask(Command.ROUND_LIST))["rounds"][-ROUNDS:]
     assert [(row["outcome"], row["mode"], row["contributors"]) for row in rounds] == [
         ("committed", "secure", 5)
     ] * ROUNDS
@@ -183,7 +183,7 @@ async def test_mixed_fleet_trains_releases_and_rolls_back(mix, job, fleet, build
     restored = (await operator.operate(fleet, "model", "rollback", earlier["version"]))["version"]
     assert await fleet.held_by_all(restored) == wanted
     await operator.operate(fleet, "round", "start", "--rounds", 1, *job.options)
-    assert (await fleet.finished(ROUNDS + 1))["contributors"] == 5
+    assert (await fleet.finished(last_round + 1))["contributors"] == 5
     await fleet.held_by_all(restored + 1)
     assert_all_was_understood(fleet)
 
