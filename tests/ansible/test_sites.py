@@ -100,7 +100,7 @@ def train(plant: Plant, rounds: int) -> None:
 
     def finished() -> list[dict[str, Any]]:
         status = plant.fleetfed("round", "status")
-        rows = [row for row in status["history"] if row["round"] > before and row["purpose"] == "train"]
+        rows = [row for row in status["history"] if row["round"] > before and row["outcome"] != "evaluated"]
         return rows if status["state"] == "finished" else []
 
     wait_until_equal(lambda: len(finished()), rounds)

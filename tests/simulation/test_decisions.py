@@ -83,7 +83,7 @@ CONTRIBUTORS = {
     **{name: {"d-2", "d-3", "d-4"} for name in ("quarantine", "withdrawal", "revocation", "owner's pause")},
 }
 """Who is in the next round's sum, after the decisions that change that."""
-KEEP_RELEASES = {"hold", "release rollback", "model rollback", "published model"}
+KEEP_RELEASES = {"hold", "canary", "release rollback", "model rollback", "published model"}
 
 
 def restart(fleet: World) -> None:

@@ -104,20 +104,19 @@ def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
 
 
 @pytest.mark.slow
-def test_fleet_without_a_validation_set_explains_why_the_second_last_version_is_released(tmp_path: Path) -> None:
+def test_fleet_without_a_validation_set_releases_its_last_version(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     for number in range(3):
         np.savez(tmp_path / "data" / f"d-{number}.npz", x=X[number::3], y=Y[number::3])
     quickstart = (sys.executable, "-P", "-m", "fleetfed.cli", "quickstart", "--dir", tmp_path / "run")
     first = (*quickstart, "digits", tmp_path / "data", "--rounds=3", "--epochs=15", "--no-pooling", "--json")
     report = json.loads(subprocess.check_output(first, timeout=4 * PATIENCE))
-    released, why = report["release_notes"][:2]
-    assert released.startswith("Version 3 is released to applications, with ")
+    (released,) = report["release_notes"]
+    assert released.startswith("Version 4 is released to applications, with ")
     assert "held-out examples" in released
-    assert why.startswith("The latest version is 4. Without a validation set")
     assert any(score != round(score, 2) for score in report["accuracy_by_round"]), "an operator's scores are exact"
     resumed = subprocess.check_output((*quickstart, "--rounds=1"), text=True, timeout=4 * PATIENCE)
-    assert "The latest version is 5." in resumed
+    assert "Version 5 is released" in resumed or "Version 5 was rejected" in resumed
 
 
 @pytest.mark.slow
