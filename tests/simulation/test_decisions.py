@@ -192,6 +192,9 @@ def test_decision_that_all_members_missed_reaches_them_and_outlasts(fleet: World
     # Such a round brings a new release, unless a decision prevents it.
     if decision != "promotion":
         assert (facts(fleet)["releases"] == decided["releases"]) == (decision in KEEP_RELEASES)
+    if decision == "canary":
+        # The last checks expect one release, and no round ends a trial.
+        fleet.run([Promote(3)])
     fleet.finish()
 
 
