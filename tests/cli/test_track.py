@@ -34,14 +34,14 @@ async def test_rounds_and_releases_are_logged_to_mlflow_once(shell: Shell, world
         return {name: client.get_model_version("wrist", at).tags["fleetfed.version"] for name, at in named.items()}
 
     first = await track()
-    assert (first["rounds"], first["releases"], aliases()) == (1, [1], {"active": "1"})
+    assert (first["rounds"], first["releases"], aliases()) == (2, [1, 2], {"active": "2"})
     assert await track() == first | {"rounds": 0, "releases": []}
 
+    await shell("release hold")
     await shell("round start --rounds 1")
     await world.run_round(ScriptedGateway(world.fleet, "north", ["a", "b", "c"]), seed=1)
-    await shell("release promote 2")
     await shell("release promote 3 --percent 10")
-    assert await track() == first | {"releases": [2, 3]}
+    assert await track() == first | {"rounds": 1, "releases": [3]}
     assert aliases() == {"active": "2", "canary": "3"}
     rows = (await world.ask(Command.ROUND_LIST)).result["rounds"]
     logged = client.get_metric_history(first["run_id"], "holdout_accuracy")
