@@ -44,6 +44,7 @@ async def test_devices_in_one_process_with_a_flaky_function_match_the_simulation
             server.fail(503)
             await fleet.begin(2, mode="secure", minimum_cohort=3)
             real = await fleet.held_by_all(3)
+            await fleet.until(lambda status: status.state == "finished")
             await fleet.begin(1, privacy={"epsilon": 8.0, "participations": 5})
             assert await fleet.held_by_all(4) != real
             await fleet.fleet.supervisor.stop(["devices"])

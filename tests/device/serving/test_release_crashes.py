@@ -24,6 +24,7 @@ import pytest
 from fleetfed_testing.device_site import digest
 from fleetfed_testing.small_models import manifest_of
 
+from fleetfed.cloud_coordinator.coordinator.release import rules
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage
 from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived, ModelSync
@@ -60,20 +61,14 @@ def add(log: ReleaseLog, model: int, *sites: str, version: int = 0) -> ReleaseLo
     return log.add(release, now=0)
 
 
-def roll_back(log: ReleaseLog, stage: ReleaseStage) -> ReleaseLog:
-    back = log.roll_back(stage, "", 0)
-    assert back is not None
-    return back
-
-
 def stages_and_rollbacks() -> Iterator[Decision]:
     yield decision(log := add(ReleaseLog(), 1), latest=1, model=1)
     yield decision(log := add(log, 2, "here"), latest=2, model=2)
-    yield decision(log := log.promote(0), latest=2, model=2)
+    yield decision(log := rules.promote(log, log.named[0].for_all, 0), latest=2, model=2)
     yield decision(log := add(log, 3, "elsewhere"), latest=3, model=2)
     yield decision(log := add(log, 4, "here"), latest=4, model=4)
-    yield decision(log := roll_back(log, ReleaseStage.WORSE), latest=4, model=2, back=True)
-    yield decision(roll_back(log, ReleaseStage.WITHDRAWN), latest=4, model=1, back=True)
+    yield decision(log := log.end_canary(ReleaseStage.WORSE, "", 0), latest=4, model=2, back=True)
+    yield decision(rules.roll_back(log, log.rollback_target, "", 0), latest=4, model=1, back=True)
 
 
 def training_goes_back_to_a_fetched_release() -> Iterator[Decision]:
