@@ -46,7 +46,7 @@ class GateWarnings(Observer):
         """Return what automatic releases wait for, each with its way out."""
         waits = {cause: self._describe(cause) for cause in rules.waits(self.registry.releases)}
         latest = self.registry.versions.latest
-        if latest is not None and not self.registry.releases.continues_release(latest):
+        if latest is not None and Wait.WITHDRAWN not in waits and not self.registry.releases.continues_release(latest):
             waits.setdefault(Wait.PROMOTION, self._other_model_warning())
         return waits
 

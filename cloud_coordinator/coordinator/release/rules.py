@@ -61,9 +61,9 @@ def waits(log: ReleaseLog) -> list[Wait]:
 
 
 def is_due(log: ReleaseLog, version: int, config: ReleaseConfig, *, is_last: bool) -> bool:
-    """Return whether a version is a candidate. A run's last version need not wait for ``every``."""
+    """Return whether a version is a candidate. A run's last one need not wait for ``every``, and outlasts a hold."""
     released = max((record.release.version for record in log.records), default=1)
-    if holds(log, version) or version <= released:
+    if version <= released or (holds(log, version) and not is_last):
         return False
     # The devices differ between rounds, so a worse version would soon pass by chance if every round compared.
     # And if asking makes rounds fail, asking in every round would cost most of them.
@@ -71,9 +71,14 @@ def is_due(log: ReleaseLog, version: int, config: ReleaseConfig, *, is_last: boo
     return is_last or version >= max([released, *asked]) + config.every
 
 
+def must_wait(log: ReleaseLog, version: int) -> bool:
+    """Return whether a trial or a hold postpones the decision about a candidate."""
+    return log.canary is not None or bool(holds(log, version))
+
+
 def freed_candidate(log: ReleaseLog) -> int:
-    """Return the waiting candidate once no trial and no hold keeps it waiting, and else 0."""
-    return 0 if not log.waiting or log.canary is not None or holds(log, log.waiting) else log.waiting
+    """Return the waiting candidate once it can be decided, and else 0."""
+    return 0 if must_wait(log, log.waiting) else log.waiting
 
 
 def decide(log: ReleaseLog, evidence: Evidence, config: ReleaseConfig) -> Decision | None:
@@ -97,7 +102,7 @@ def apply(
     log: ReleaseLog, decision: Decision, release: Release | None, config: ReleaseConfig, now: Milliseconds
 ) -> ReleaseLog:
     """Carry out a decision. ``release`` is the candidate's, for all devices, unless the decision rejects it."""
-    if log.canary is not None or holds(log, decision.version):
+    if must_wait(log, decision.version):
         return replace(log, waiting=decision.version)
     log = replace(log, waiting=0)
     if release is None:
@@ -124,7 +129,8 @@ def promote(log: ReleaseLog, release: Release, now: Milliseconds, *, withdraws: 
     elif not release.is_canary:
         for newer in sorted(version for version in log.usable_versions if version > release.version):
             log = log.withdraw(newer, f"an operator released the older version {release.version}")
-    return log.add(release, now=now, reason="released by an operator")
+    waiting = 0 if log.waiting == release.version else log.waiting
+    return replace(log, waiting=waiting).add(release, now=now, reason="released by an operator")
 
 
 def roll_back(log: ReleaseLog, target: Release | None, reason: str, now: Milliseconds) -> ReleaseLog:

@@ -215,3 +215,25 @@ async def test_rollback_does_not_return_to_a_release_that_a_promotion_has_skippe
     assert named(world) == [5]
     await world.ask(Command.RELEASE_ROLLBACK)
     assert named(world) == [1]
+
+
+@pytest.mark.long
+async def test_run_that_ended_during_a_hold_is_decided_when_the_hold_ends(site):
+    world, north = site
+    await world.ask(Command.RELEASE_HOLD)
+    await rounds(world, north, 2)
+    await world.pass_time(60_000)
+    assert (world.state(), world.coordinator.machine.last_round, named(world)) == (State.FINISHED, 2, [1])
+    await world.ask(Command.RELEASE_HOLD, held=0)
+    await world.pass_time(1_000)
+    await world.run_round(north)
+    assert (world.state(), named(world)) == (State.FINISHED, [3])
+
+
+@pytest.mark.long
+async def test_waiting_candidate_that_becomes_the_canary_waits_for_nothing(site):
+    world, north = site
+    await world.ask(Command.RELEASE_HOLD)
+    await rounds(world, north, 1)
+    await world.ask(Command.RELEASE_PROMOTE, version=2, site="north")
+    assert await waits(world) == {"hold"}
