@@ -41,7 +41,7 @@ async def masked_round(directory: Path, config: WorkerConfig) -> bytes:
     world = World(directory, rounds=secure_settings(rounds=1), workers=config)
     gateways = ScriptedGateway(world.fleet, "a", DEVICES[:6]), ScriptedGateway(world.fleet, "b", DEVICES[6:])
     await world.join(*gateways)
-    await world.run_round(*gateways)
+    await world.run_round(*gateways, then_compare=False)
     (version,) = world.store.versions(limit=1)
     await world.close()
     assert version.contributors == len(DEVICES)
