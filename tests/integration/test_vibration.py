@@ -30,7 +30,7 @@ def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: py
         output = "".join(reader.follow(step) for step in steps(PAGE, last=SECOND_PART))
     assert "Each device standardizes the inputs" in output
     assert "Warning" not in output
-    assert re.search(r"Version 2[01] is released to applications, with error [\d.]+", output)
+    assert re.search(r"Version 21 is released to applications, with error [\d.]+", output)
     assert not list(tmp_path.glob("fleet/coordinator/**/*.npz"))
     areas = [float(each) for each in re.findall(r"AUC ([\d.]+)", output)]
     assert len(areas) == 5

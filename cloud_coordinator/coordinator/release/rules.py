@@ -61,7 +61,7 @@ def waits(log: ReleaseLog) -> list[Wait]:
 
 
 def is_due(log: ReleaseLog, version: int, config: ReleaseConfig, *, is_last: bool) -> bool:
-    """Return whether a version is a candidate. A run's last one need not wait for ``every``, and outlasts a hold."""
+    """Return whether a version is a candidate. A run's last version is one despite ``every`` or a hold."""
     released = max((record.release.version for record in log.records), default=1)
     if version <= released or (holds(log, version) and not is_last):
         return False
