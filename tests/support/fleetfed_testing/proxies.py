@@ -15,6 +15,12 @@ from fleetfed_testing.waiting import PATIENCE
 _CONNACK_OK = b"\x20\x02\x00\x00"
 
 
+def _join(threads: list[threading.Thread]) -> None:
+    for thread in threads:
+        thread.join(PATIENCE)
+        assert not thread.is_alive()
+
+
 class _Server:
     """A TCP server on a free port."""
 
@@ -26,7 +32,7 @@ class _Server:
         self._open: set[socket.socket] = set()
         self._lock = threading.Lock()
         self._threads: list[threading.Thread] = []
-        self._spawn(self._accept, self._listener)
+        self._acceptors = [self._spawn(self._accept, self._listener)]
 
     def serve(self, client: socket.socket) -> None:
         raise NotImplementedError
@@ -52,10 +58,10 @@ class _Server:
             with contextlib.suppress(OSError):
                 listener.shutdown(socket.SHUT_RDWR)
             listener.close()
+        # A connection that was accepted a moment ago must be known before all are cut.
+        _join(self._acceptors)
         self.cut()
-        for thread in self._threads:
-            thread.join(PATIENCE)
-            assert not thread.is_alive()
+        _join(self._threads)
 
     def __enter__(self) -> Self:
         return self
@@ -63,10 +69,11 @@ class _Server:
     def __exit__(self, *args: object) -> None:
         self.close()
 
-    def _spawn(self, call: Callable[..., None], *args: object) -> None:
+    def _spawn(self, call: Callable[..., None], *args: object) -> threading.Thread:
         thread = threading.Thread(target=call, args=args, daemon=True)
-        self._threads.append(thread)
         thread.start()
+        self._threads.append(thread)
+        return thread
 
     def _track(self, sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -76,7 +83,7 @@ class _Server:
     def attach(self, listener: socket.socket) -> None:
         """Serve the connections of another listener, too."""
         self._more.append(listener)
-        self._spawn(self._accept, listener)
+        self._acceptors.append(self._spawn(self._accept, listener))
 
     def _accept(self, listener: socket.socket) -> None:
         while True:
