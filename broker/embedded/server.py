@@ -15,6 +15,7 @@ from fleetfed.broker.embedded.router import Router
 from fleetfed.broker.embedded.tls import server_context
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import is_loopback
+from fleetfed.shared.system.connections import end_connections
 
 _log = logging.getLogger(__name__)
 
@@ -35,7 +36,7 @@ class EmbeddedBroker:
             raise ConfigError(f"`host` is {config.host}, but the embedded broker listens only on loopback. {advice}")
         self._config = config
         self._listener: socket.socket | None = None
-        self._clients: set[asyncio.Task[None]] = set()
+        self._clients: dict[asyncio.Task[None], socket.socket] = {}
         self.port = config.port
 
     async def start(self) -> None:
@@ -66,9 +67,11 @@ class EmbeddedBroker:
             self._listener = None
         # Let new tasks start first: a task that is canceled before it starts would not close its socket.
         await asyncio.sleep(0)
-        for task in self._clients:
+        clients = dict(self._clients)
+        for task in clients:
             task.cancel()
-        await asyncio.gather(*self._clients, return_exceptions=True)
+        await asyncio.gather(*clients, return_exceptions=True)
+        await end_connections(clients.values())
 
     def reload(self) -> None:
         """Reload the access list and the TLS files. The list applies at once, the TLS files to new connections.
@@ -87,8 +90,8 @@ class EmbeddedBroker:
         except (BlockingIOError, ConnectionAbortedError):
             return
         task = asyncio.create_task(self._serve(client))
-        self._clients.add(task)
-        task.add_done_callback(self._clients.discard)
+        self._clients[task] = client
+        task.add_done_callback(self._clients.pop)
 
     async def _serve(self, client: socket.socket) -> None:
         reader = asyncio.StreamReader()

@@ -207,7 +207,7 @@ class EnrollService(Service):
     async def close(self) -> None:
         """Close the listener and its connections."""
         if self.listener is not None and self._server is not None:
-            self.listener.close()
+            await self.listener.close()
             await self._server.shutdown(self._settings.limits.seconds)
 
     def not_ready(self) -> NotReady:

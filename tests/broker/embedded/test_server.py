@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import socket
+import ssl
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -97,3 +98,27 @@ async def test_a_socket_that_arrives_while_the_broker_stops_is_closed(broker: Em
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.to_thread(client.recv, 1) == b""
     gc.collect()
+
+
+async def test_broker_has_closed_a_connection_whenever_it_stops_in_the_handshake(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop, accepted = asyncio.get_running_loop(), []
+    connect = loop.connect_accepted_socket
+    monkeypatch.setattr(
+        loop, "connect_accepted_socket", lambda *args, **kwargs: accepted.append(args[1]) or connect(*args, **kwargs)
+    )
+    config, context = BrokerConfig(tls=authority.server_files()), authority.client_context("d-1")
+    for turns in range(12):
+        broker = EmbeddedBroker(config)
+        await broker.start()
+        plain = socket.create_connection(("127.0.0.1", broker.port))
+        with context.wrap_socket(plain, server_hostname="localhost", do_handshake_on_connect=False) as client:
+            client.setblocking(False)
+            for _ in range(turns):
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    client.do_handshake()
+                await asyncio.sleep(0)
+            await broker.stop()
+            assert {connection.fileno() for connection in accepted} <= {-1}, turns
+    assert accepted
