@@ -58,8 +58,8 @@ deadline = 600.0               # seconds until gateways close a round
 # update_bytes = 40_000        # size limit of a masked update and of a patch; 0 turns the count sketch off
 
 [rounds.training]
-epochs = 1
-# optimizer = "sgd"            # by its Keras name; the default is the model's compiled optimizer, or SGD
+# epochs = 2                   # passes over a device's data; `fleetfed model check` prints the model's defaults
+# optimizer = "sgd"            # by its Keras name
 # learning_rate = 0.05         # or a schedule by round: {{ 1 = 0.05, 80 = 0.01 }}
 # momentum = 0.9
 # proximal = 0.0               # FedProx

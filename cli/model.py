@@ -66,6 +66,11 @@ def _target_options(function: output.F) -> output.F:
     )(function)
 
 
+_start_option = click.option(
+    "--start",
+    type=click.Choice(["trained", "new-head", "random"]),
+    help="State of the weights, which decides how the model trains by default.  [default: guessed from the weights]",
+)
 _import_options = combined(
     click.option(
         "--examples",
@@ -175,6 +180,7 @@ def _read_targets(data: Path | None, targets: Path | None, reading: DataConfig) 
 )
 @describing_options
 @source_options
+@_start_option
 @_target_options
 @_import_options
 @column_options
@@ -358,6 +364,7 @@ def _require_keras(build_options: dict[str, Any], *, purpose: str) -> None:
 @click.argument("source")
 @describing_options
 @source_options
+@_start_option
 @_target_options
 @_import_options
 @column_options

@@ -41,9 +41,10 @@ def flags(
     objective: str | None = None,
     class_names: Sequence[str] = (),
     batch_size: int | None = None,
+    start: str | None = None,
 ) -> list[str]:
     """Return the options of `fleetfed model build` for these arguments."""
-    pairs = [("loss", loss), ("objective", objective), ("batch-size", batch_size)]
+    pairs = [("loss", loss), ("objective", objective), ("batch-size", batch_size), ("start", start)]
     pairs += [("class-name", class_name) for class_name in class_names]
     return [f"--{name}={value}" for name, value in pairs if value]
 

@@ -45,6 +45,7 @@ def build(
     input_unit: str = "",
     columns: Sequence[str] = (),
     sample_rate: int = 0,
+    start: str = "",
     standardize: Statistics | Literal["device"] | None = None,
     examples: Any = None,
     rehearse: bool = False,
@@ -85,6 +86,8 @@ def build(
             `simulate` gives an untrained model those of its data.
         sample_rate: The sample rate of the sound that the model takes, in Hz. Audio files need it. A .tflite may
             have its own, and `simulate` gives an untrained model that of its data.
+        start: ``trained``, ``new-head`` or ``random``, if the guess from the weights is wrong. It decides the default
+            training; see docs/concepts/training.md.
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
             A regression also learns standardized targets, and returns them in their own unit. For an anomaly detector,
             pass ``"device"``: each device then uses its own statistics. That is the default for an untrained Keras

@@ -15,6 +15,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
 from fleetfed.shared.model.runtime import require_torch
+from fleetfed.shared.model.start import Start
 
 
 def from_torch(
@@ -30,6 +31,7 @@ def from_torch(
     input_range: InputRange | None = None,
     columns: Sequence[str] = (),
     sample_rate: int = 0,
+    start: str = "",
 ) -> Run:
     """Return a PyTorch module as an untrained run, for `simulate`, `Run.save` or `Fleet.publish`.
 
@@ -55,6 +57,8 @@ def from_torch(
         columns: The names of the table columns that hold the input, in order. Tables with named columns need them.
             An untrained module takes those of a data frame ``x``.
         sample_rate: The sample rate of the sound that the module takes, in Hz. Audio files need it.
+        start: ``trained``, ``new-head`` or ``random``, if the guess from the weights is wrong. It decides the default
+            training; see docs/concepts/training.md.
 
     Raises:
         ConfigError: The module cannot be trained on these examples, or an argument is invalid.
@@ -80,7 +84,8 @@ def from_torch(
         batch_size = int(batch_size)
     chosen_task = Task(objective) if objective else None
     described = {"class_names": class_names, "input_range": input_range, "columns": columns, "sample_rate": sample_rate}
-    run = build(module, source, batch_size=batch_size, task=chosen_task, name=name, send_base=send_base, **described)
+    options = {"batch_size": batch_size, "task": chosen_task, "name": name, "start": Start.parse(start)}
+    run = build(module, source, send_base=send_base, **options, **described)
     return with_size_warning(replace(run, card=dataset.complete_inputs(run.card, source.config, arrays=source.arrays)))
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from fleetfed.shared.errors import ConfigError, DataProblem
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Count, Id
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
@@ -74,6 +75,7 @@ class Figures:
     """The scalar fields of `Trained`, under the same names."""
 
     examples: Count = 0
+    labeled: Count | None = field(default=None, metadata=SPARSE)
     seen: Count = 0
     steps: Count = 0
     planned: Count = 0

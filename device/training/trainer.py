@@ -133,11 +133,13 @@ class Trained:
     Attributes:
         delta: The trained minus the initial weights, as finite float32 of shape (parameters,).
         examples: The number of distinct examples in the full workload. It is the update's weight, before the cap.
-        seen: The number of examples processed in all epochs.
+        labeled: For an object detector, how many of them have a label of a class that learns. If its recipe says so,
+            the weight counts only these. None keeps ``examples``.
+        seen: The number of examples processed in all epochs, without the repetitions for ``min_steps``.
         steps: The number of batches completed.
         planned: The number of planned batches if time ran out, and otherwise 0. The device compensates for the skipped
             batches.
-        training_loss: The mean loss over all processed examples.
+        training_loss: The mean loss over these examples.
         holdout_examples: The number of held-out examples.
         holdout_score, holdout_loss: The trained model's mean metric and loss on the held-out examples; 0 without any.
         before_score, before_loss: The held-out metric and loss before training, which the update reports to the fleet.
@@ -152,6 +154,7 @@ class Trained:
     seen: int
     steps: int
     training_loss: float
+    labeled: int | None = None
     planned: int = 0
     holdout_examples: int = 0
     holdout_score: float = 0.0

@@ -14,9 +14,11 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.device.training.pace import rate_factors
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_TO_MAX_NORM_RATIO
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.recipe import LABELED_PICTURE_WEIGHT, recipe_of
 from fleetfed.shared.wire.messages import Optimizer, Plan, Quantization, Training
 
 MAX_PARTIAL_WORK_COMPENSATION_FACTOR: Final = 5.0
@@ -38,10 +40,13 @@ def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelC
     """
     scale = 1.0
     weight = float(trained.examples)
+    # A picture without a label teaches little, so a device that has only those would dilute the mean.
+    if trained.labeled is not None and recipe_of(card).weighs_labels and plan.privacy is None:
+        weight = float(trained.labeled * LABELED_PICTURE_WEIGHT)
     if training.effective_steps and trained.steps:
         scale = _step_distance(training, training.effective_steps) / _step_distance(training, trained.steps)
     elif trained.planned > trained.steps:
-        compensation = min(trained.planned / max(trained.steps, 1), MAX_PARTIAL_WORK_COMPENSATION_FACTOR)
+        compensation = min(_planned_to_done_ratio(trained, training), MAX_PARTIAL_WORK_COMPENSATION_FACTOR)
         scale = min(compensation, MAX_DELTA_SCALE_FACTOR)
         weight *= compensation / scale
     weight = plan.train.weight_of(round(weight))
@@ -66,6 +71,15 @@ def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelC
         for part in parts.values():
             trained.delta[part] *= np.float32(scale)
     return replace(trained, weight=weight)
+
+
+def _planned_to_done_ratio(trained: Trained, training: Training) -> float:
+    """Return the ratio of a straggler's planned work to its partial work. At a pace, the last steps are small."""
+    steps = max(trained.steps, 1)
+    if not training.pace:
+        return trained.planned / steps
+    factors = rate_factors(trained.planned)
+    return float(factors.sum() / factors[:steps].sum())
 
 
 def _extra_work(weight: int, examples: int, quantization: Quantization) -> float:

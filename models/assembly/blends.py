@@ -9,20 +9,12 @@ from typing import Final
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.size import DEFAULT_MAX_FILE_BYTES
 from fleetfed.shared.model.attachments import Blends, Span
-from fleetfed.shared.model.card import ModelCard, file_fields
-from fleetfed.shared.model.table import FLOAT32
+from fleetfed.shared.model.card import file_fields
 from fleetfed.shared.model.teacher import pack_weights
 from fleetfed.shared.system.output import format_size
 
 TEACHER_METADATA_KEY: Final = "first_weights"
 _HEADER_LENGTH_BYTES: Final = 8
-
-
-def needs_blends(card: ModelCard) -> bool:
-    """Return whether a model is a trained classifier whose examples can be blended. Tokens cannot."""
-    if not (card.arrived_trained and card.classes and card.can_rehearse):
-        return False
-    return card.inputs[0].dtype == FLOAT32 and not (card.output.custom_loss or card.output.padding)
 
 
 def with_blends(built: BuiltModel) -> BuiltModel:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from fleetfed.models.assembly.blends import TEACHER_METADATA_KEY, read_header
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.recipe import without_recipe
 from fleetfed.shared.model.table import read_weights, write_weights
 
 
@@ -27,10 +28,10 @@ def in_fleets_file(built: BuiltModel, fleets: BuiltModel) -> bytes | None:
     try:
         if not built.card.signatures:
             is_same = _without_teacher(built.data) == _without_teacher(bytes(file))
-        elif built.card.blends and fleets.card.blends:
+        elif built.card.blends and fleets.card.blends and built.card.follows_recipe == fleets.card.follows_recipe:
             is_same = _before_teacher(built.data, built.card) == _before_teacher(bytes(file), fleets.card)
         else:
-            # Only one of the training steps has the rehearsal's loss, so they cannot be compared.
+            # Only one of the training steps has the rehearsal's loss or the offsets, so they cannot be compared.
             is_same = _hash_evaluation(built.data) == _hash_evaluation(bytes(file))
     # A file that cannot be parsed keeps its own card, and the usual checks reject it.
     except (ImportError, ValueError, IndexError, TypeError, AttributeError, RecursionError, struct.error):
@@ -40,7 +41,7 @@ def in_fleets_file(built: BuiltModel, fleets: BuiltModel) -> bytes | None:
 
 def _without_history(card: ModelCard) -> ModelCard:
     """Clear the fields that depend on the weights of a build, or on the version that made it."""
-    return replace(card, arrived_trained=False, has_fixed_inputs=False, has_strict_inputs=False)
+    return replace(without_recipe(card), arrived_trained=False, has_fixed_inputs=False, has_strict_inputs=False)
 
 
 def _without_file(card: ModelCard) -> ModelCard:

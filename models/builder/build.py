@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fleetfed.models.assembly.blends import needs_blends, with_blends
+from fleetfed.models.assembly.blends import with_blends
 from fleetfed.models.assembly.built import (
     DEFAULT_BATCH_SIZE,
     BuiltModel,
@@ -33,7 +33,6 @@ from fleetfed.models.builder import cache
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import gc_disabled, keras_settings, quiet, require_tensorflow
 from fleetfed.models.builder.metrics import read_metrics
-from fleetfed.shared.model.arrival import draft_card
 from fleetfed.shared.model.card import (
     FileFields,
     ModelCard,
@@ -43,6 +42,8 @@ from fleetfed.shared.model.card import (
 )
 from fleetfed.shared.model.interpreter import PROTECTED_OUTPUT_PREFIX
 from fleetfed.shared.model.pixels import UNKNOWN_PIXEL_RANGE
+from fleetfed.shared.model.recipe import Rehearsed, with_recipe
+from fleetfed.shared.model.start import Start
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ def build(
     input_unit: str = "",
     columns: Sequence[str] = (),
     sample_rate: int = 0,
+    start: str = "",
     standardize: Statistics | Path | None = None,
     on_progress: Callable[[str], object] = lambda _: None,
 ) -> BuiltModel:
@@ -104,6 +106,7 @@ def build(
         input_unit: a human-readable unit of the values.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         sample_rate: the samples per second of the sound that the model takes; devices reject other recordings.
+        start: a `Start`, or empty to guess it from the weights.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
             scales a regression's output back. Without them, `with_default_scaling` applies.
         on_progress: called with each note of `check`, and at the start of each stage that may take minutes.
@@ -115,13 +118,12 @@ def build(
     version = require_tensorflow()
     from fleetfed.models.builder.base import find_base
     from fleetfed.models.builder.convert import convert
+    from fleetfed.models.builder.draft import draft_of
     from fleetfed.models.builder.fingerprint import fingerprint
-    from fleetfed.models.builder.layout import piece_values
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import Programs, trace_model
-    from fleetfed.models.builder.scaling import has_trained_layer
     from fleetfed.models.builder.standardize import choose_standardization
     from fleetfed.models.builder.statistics import with_device_momentum
     from fleetfed.models.builder.verify import verify
@@ -140,19 +142,10 @@ def build(
         check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):
             on_progress(f"Note: {note}")
-        values = [np.asarray(variable) for variable in model.weights]
-        weights = {piece.name: piece_values(values, piece).reshape(piece.shape) for piece in programs.pieces}
-        draft = draft_card(
-            weights,
-            name=name,
-            builder="",
-            inputs=programs.interface.inputs,
-            outputs=programs.objective.outputs,
-            batch=batch_size,
-            may_have_trained_base=_may_have_trained_base(model),
-        )
-        if needs_blends(draft) and not any(programs.takes_integers()):
-            programs = Programs(replace(programs.objective, rehearses=True), programs.infer, batch_size)
+        weights, draft, recipe = draft_of(programs, Start.parse(start))
+        if recipe.rehearsal is Rehearsed.BLENDS:
+            rehearsing = replace(programs.objective, rehearses=True, takes_offsets=recipe.measures_rate)
+            programs = Programs(rehearsing, programs.infer, batch_size)
         base, verdict = find_base(programs)
         if verdict:
             on_progress(f"The frozen base {verdict}.")
@@ -163,7 +156,8 @@ def build(
             on_progress(f"Converting {name}: {len(programs.train.operations):,} operations and their gradients …")
             converted = convert(programs, clip=clip, base=base)
         data, slots = converted
-        card = _card(programs, name, class_names, clip, file_fields(data, slots), _builder_name(data, version))
+        fields = file_fields(data, slots)
+        card = _card(programs, name, class_names, clip, fields, _builder_name(data, version), draft.has_fixed_inputs)
         if base is not None:
             card = with_base(card, data, size=base.size, inputs=base.inputs)
         if standardization:
@@ -176,14 +170,15 @@ def build(
             card,
             inputs=describe_input(card.inputs, input_range, input_unit, columns, sample_rate),
             has_strict_inputs=True,
-            has_fixed_inputs=draft.arrived_trained or has_trained_layer(model),
+            has_fixed_inputs=draft.has_fixed_inputs,
+            is_pretrained=draft.is_pretrained,
             arrived_trained=draft.arrived_trained,
             may_have_trained_base=draft.may_have_trained_base,
             optimizer=optimizer,
             metrics=read_metrics(model, card.outputs)[0],
         )
     flat = np.concatenate([tensor.astype(np.float32).reshape(-1) for tensor in weights.values()])
-    built = assemble(data, card, flat, frozen)
+    built = assemble(data, with_recipe(card, recipe), flat, frozen)
     if programs.objective.rehearses:
         built = with_blends(built)
     for note in built.notes:
@@ -205,23 +200,6 @@ def _builder_name(data: bytes, tensorflow_version: str) -> str:
     return f"{name}, listed outputs" if PROTECTED_OUTPUT_PREFIX.encode() in data else name
 
 
-def _may_have_trained_base(model: keras.Model) -> bool:
-    """Return whether a kernel is frozen, or has neither a bias nor a normalization layer that would show training."""
-    if any(variable.name.endswith("kernel") for variable in model.non_trainable_weights):
-        return True
-    if any(variable.name == "beta" for variable in model.weights):
-        return False
-    layers_with_kernel = set()
-    layers_with_bias = set()
-    for variable in model.weights:
-        layer = variable.path.rpartition("/")[0]
-        if variable.name.endswith("kernel"):
-            layers_with_kernel.add(layer)
-        elif variable.name.endswith("bias"):
-            layers_with_bias.add(layer)
-    return not layers_with_kernel <= layers_with_bias
-
-
 def _cached_conversion(key: bytes, programs: Programs) -> tuple[bytes, tuple[TensorSlot, ...]] | None:
     """Return the cached result of `convert` for a key, with the weights' current names, or None."""
     cached = cache.load(key)
@@ -241,10 +219,11 @@ def _card(
     clip: bool,
     file: FileFields,
     builder: str,
+    is_trained: bool,
 ) -> ModelCard:
     from fleetfed.models.builder.scaling import scaled_inputs
 
-    inputs = scaled_inputs(programs)
+    inputs = scaled_inputs(programs, is_trained=is_trained)
     main = main_output(programs.objective.outputs)
     outputs = []
     for output in programs.objective.outputs:

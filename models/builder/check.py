@@ -12,7 +12,9 @@ from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet
-from fleetfed.shared.model.card import Input, Output, TensorKind, metric_of
+from fleetfed.shared.model.card import Input, ModelCard, Output, TensorKind, metric_of
+from fleetfed.shared.model.recipe import Recipe, recipe_of, start_of
+from fleetfed.shared.model.start import Start
 
 if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
@@ -29,7 +31,7 @@ class Findings:
     Attributes:
         problems: everything that prevents the build, or empty.
         notes: everything that devices do differently from Keras.
-        facts: the model's objective and size, by name, for display. It is empty if there are problems.
+        facts: the model's objective, size and recipe, by name, for display. It is empty if there are problems.
         inputs: the model's inputs as the card will describe them. They are empty if there are problems.
     """
 
@@ -44,17 +46,19 @@ def check(source: str, **hints: Any) -> list[Problem]:
     return list(diagnose(source, **hints).problems)
 
 
-def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
+def diagnose(source: str, *, loss: Any = None, start: str = "", **hints: Any) -> Findings:
     """Check a model without converting it.
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.
-        loss, hints: ``loss``, ``objective``, ``y`` and ``target_shape``, as in `fleetfed.models.builder.build`.
+        loss, start, hints: ``loss``, ``start``, ``objective``, ``y`` and ``target_shape``, as in
+            `fleetfed.models.builder.build`.
 
     Raises:
         ConfigError: the source cannot be loaded, or is a forecaster that cannot predict a change.
     """
     model = sources.load(source, compiled=loss is None)
+    from fleetfed.models.builder.draft import draft_of
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
@@ -65,8 +69,10 @@ def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
         with quiet(), computing_in(model, "float32"):
             programs = trace_model(model, batch=_TRACED_BATCH_SIZE, loss=loss, **hints)
             choose_standardization(programs, None)
-            inputs = tuple(scaled_inputs(programs))
-            return Findings(notes=tuple(notes_on(programs)), facts=_facts(programs), inputs=inputs)
+            _, card, recipe = draft_of(programs, Start.parse(start))
+            inputs = tuple(scaled_inputs(programs, is_trained=card.has_fixed_inputs))
+            facts = _facts(programs) | _recipe_facts(card, recipe)
+            return Findings(notes=tuple(notes_on(programs)), facts=facts, inputs=inputs)
     except CannotBuildError as error:
         return Findings(problems=error.problems)
 
@@ -94,7 +100,12 @@ def findings_of(built: BuiltModel) -> Findings:
     card = built.card
     statistics = sum(card.tensors[index].size for index in card.statistics)
     sizes = {"trained": card.parameters - statistics, "statistics": statistics, "weights_bytes": card.file_bytes}
-    return Findings(notes=built.notes, facts=_interface_facts(card.inputs, card.outputs) | sizes, inputs=card.inputs)
+    facts = _interface_facts(card.inputs, card.outputs) | sizes | _recipe_facts(card, recipe_of(card))
+    return Findings(notes=built.notes, facts=facts, inputs=card.inputs)
+
+
+def _recipe_facts(card: ModelCard, recipe: Recipe) -> dict[str, str]:
+    return {"start": start_of(card).value, **recipe.describe()}
 
 
 def _describe_task(output: Output) -> str:

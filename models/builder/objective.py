@@ -11,13 +11,14 @@ import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import keras
 import tensorflow as tf
 
 from fleetfed.models.builder.interface import Interface
-from fleetfed.models.builder.rehearsal import rehearsal_specs, with_rehearsal_losses
+from fleetfed.models.builder.rehearsal import rehearsal_specs, with_offsets, with_rehearsal_losses
 from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT
 from fleetfed.shared.model.card import Output, Task, main_output, metric_of, target_feeds, weight_feeds
 from fleetfed.shared.wire.metric import Metric
@@ -67,12 +68,14 @@ class Objective:
         heads: one for each output, in the order of `keras.tree.flatten`.
         overridden: whether the model's own ``compute_loss`` replaces the losses of the heads.
         rehearses: whether a training batch can have the original's logits as targets.
+        takes_offsets: whether its other examples can have offsets there; see `ORIGINAL_LOGITS_INPUT`.
     """
 
     interface: Interface
     heads: tuple[Head, ...]
     overridden: bool = False
     rehearses: bool = False
+    takes_offsets: bool = False
 
     @property
     def outputs(self) -> tuple[Output, ...]:
@@ -132,6 +135,8 @@ class Objective:
                 shape = [] if head.batchwise else [-1, math.prod(head.output.steps)]
                 terms.append(tf.reshape(head.function(target, output), shape))
         if IS_REHEARSED_INPUT in batch:
+            if self.takes_offsets and (function := self.heads[0].function):
+                terms[0] = with_offsets(terms[0], partial(function, targets[0]), self.outputs[0], outputs[0], batch)
             terms[0] = with_rehearsal_losses(terms[0], self.outputs[0], outputs[0], batch)
         penalties = [tf.reduce_sum(penalty) if penalty.shape.rank else penalty for penalty in model.losses]
         if penalties:

@@ -29,10 +29,9 @@ _MAX_INPUT_GAIN_DEEMED_UNSCALED: Final = 8.0
 _MAX_INPUT_OFFSET_DEEMED_UNSCALED: Final = 10.0
 
 
-def scaled_inputs(programs: Programs) -> list[Input]:
+def scaled_inputs(programs: Programs, *, is_trained: bool) -> list[Input]:
     """Return a model's inputs with their scaling. A trained model that does not rescale has an unknown pixel range."""
     interface = programs.interface
-    is_trained = has_trained_layer(interface.model)
     looked_up = programs.takes_integers()
     inputs = []
     for model_input, scaling, is_looked_up in zip(interface.inputs, find_scalings(interface), looked_up, strict=True):
@@ -41,13 +40,6 @@ def scaled_inputs(programs: Programs) -> list[Input]:
             described = replace(described, pixels=UNKNOWN_PIXEL_RANGE)
         inputs.append(described)
     return inputs
-
-
-def has_trained_layer(model: Any) -> bool:
-    """Return whether any layer has been trained, such as a pretrained base under a new head."""
-    offsets = (np.asarray(weight) for weight in model.weights if weight.name in ("bias", "beta", "moving_mean"))
-    # An untrained LSTM's bias has two distinct values, so only more than two show training.
-    return any(len(np.unique(offset)) > 2 for offset in offsets)
 
 
 def find_scalings(interface: Interface) -> list[Scaling]:

@@ -11,7 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, Network, Node
-from fleetfed.shared.model.untrained import ConvertedLayer, have_initial_values
+from fleetfed.shared.model import start
+from fleetfed.shared.model.start import Start, guess_start
 from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, filter_gains
 
 _LSTM_GATES: Final = ("input", "forget", "cell", "output")
@@ -33,8 +34,6 @@ _WEIGHT_INPUTS_BY_OPERATOR: Final[dict[str, dict[str, int]]] = {
 """Maps each operator's weight roles to input positions. Other constants stay frozen, except for `_added_bias`."""
 _EXPONENTIAL_OPERATORS: Final = ("EXP", "LOGISTIC", "SOFTMAX")
 """A logarithm after one of these belongs to an activation such as softplus, not to a log spectrogram."""
-_MIN_TRAINED_PEAK_TO_RMS_RATIO: Final = 1.85
-"""The peak of uniform random values is 1.73 times their root mean square. Training increases that ratio."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,45 +161,14 @@ def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
     return filter_gains(kernel, is_depthwise=layer.is_depthwise)
 
 
-def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
-    """Return whether the median kernel still looks uniformly random, as Keras and PyTorch initialize it."""
-    peaks = _peak_to_rms_ratios(network, layers)
-    if peaks and np.median(peaks) < _MIN_TRAINED_PEAK_TO_RMS_RATIO:
-        return True
-    return have_initial_values(_converted_layers(network, layers))
-
-
-def has_clearly_trained_head(network: Network) -> bool:
-    """Return whether the last sufficiently large kernel no longer has its initial uniform random values."""
-    peaks = _peak_to_rms_ratios(network, find_layers(network))
-    return bool(peaks) and bool(peaks[-1] >= _MIN_TRAINED_PEAK_TO_RMS_RATIO) and not has_new_head(network)
-
-
-def has_new_head(network: Network) -> bool:
-    """Return whether all layers are new, or the last has random weights and a bias that is zero or was dropped."""
-    layers = find_layers(network)
-    if have_initial_values(_converted_layers(network, layers)):
-        return True
-    head = layers[-1:]
-    biases = [network.values(layer.weights.get(BIAS_ROLE, ABSENT_TENSOR)) for layer in head]
-    return looks_untrained(network, head) and not any(bias is not None and bias.any() for bias in biases)
-
-
-def _converted_layers(network: Network, layers: Sequence[Layer]) -> list[ConvertedLayer]:
-    converted = []
-    for layer in layers:
+def start_of_network(network: Network) -> Start:
+    """Guess how a file starts. A bias of zeros tells nothing, because a converter also adds such biases."""
+    judged = []
+    for layer in find_layers(network):
         kernel = network.values(layer.weights.get(KERNEL_ROLE, layer.weights.get("right", ABSENT_TENSOR)))
         if kernel is None or kernel.ndim < 2 or layer.is_depthwise:
             continue
         bias = network.values(layer.weights.get(BIAS_ROLE, ABSENT_TENSOR))
-        converted.append(ConvertedLayer(kernel if KERNEL_ROLE in layer.weights else kernel.T, bias))
-    return converted
-
-
-def _peak_to_rms_ratios(network: Network, layers: Sequence[Layer]) -> list[float]:
-    peaks = []
-    for layer in layers:
-        kernel = network.values(layer.weights.get(KERNEL_ROLE, layer.weights.get("right", ABSENT_TENSOR)))
-        if kernel is not None and kernel.size >= 100:
-            peaks.append(np.abs(kernel).max() / max(np.sqrt(np.square(kernel).mean()), 1e-30))
-    return peaks
+        kernel = kernel if KERNEL_ROLE in layer.weights else kernel.T
+        judged.append(start.Layer(kernel, bias if bias is not None and bias.any() else None, is_converted=True))
+    return guess_start([*judged[:-1], *(head._replace(is_head=True) for head in judged[-1:])])

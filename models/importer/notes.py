@@ -14,12 +14,10 @@ from fleetfed.shared.model.card import ModelCard, Output, Task
 
 
 def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard) -> Iterator[str]:
-    """Yield notes on the optimizer, and on what does not learn as it did in the source model."""
-    assert card.optimizer is not None
+    """Yield notes on what learns, and on what does not learn as it did in the source model."""
     yield Detail(
-        f"{card.parameters:,} weights in {_format_layer_count(len(layers))} learn by Adam at a rate of "
-        f"{card.optimizer.learning_rate:g}, each filter relative to its length. The file has lost dropout and "
-        "regularizers; set weight_decay if the model overfits."
+        f"{card.parameters:,} weights in {_format_layer_count(len(layers))} learn, each filter relative to its length. "
+        "The file has lost dropout and regularizers; set weight_decay if the model overfits."
     )
     is_restorable = takes_only_pictures(card.inputs) and any(can_normalize(network, layer) for layer in layers[:-1])
     if card.statistics:

@@ -10,6 +10,7 @@ from typing import Any
 from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, InputRange, check_options
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.start import Start
 
 _IMPORTABLE_TASKS = (Task.CLASSIFICATION, Task.MULTI_LABEL, Task.REGRESSION, Task.RECONSTRUCTION)
 _MAX_CLASSES = 65_536
@@ -33,7 +34,7 @@ class ImportOptions:
         outputs: the tensors to use as outputs, by name or index; empty for the file's own outputs.
         card: the file's card if it is an inference-only export, else None. Its inputs and class names are reused.
         batch_size: the examples in one training step; 0 for the default.
-        name, class_names, objective, y, clip, frozen, input_range, input_unit, columns, sample_rate: as for
+        name, class_names, objective, y, clip, frozen, input_range, input_unit, columns, sample_rate, start: as for
             `fleetfed.models.builder.build`.
 
     Raises:
@@ -61,6 +62,7 @@ class ImportOptions:
     input_unit: str = ""
     columns: Sequence[str] = ()
     sample_rate: int = 0
+    start: str = ""
 
     def __post_init__(self) -> None:
         check_options(self.batch_size or DEFAULT_BATCH_SIZE, self.frozen, self.input_range)
@@ -76,6 +78,8 @@ class ImportOptions:
             raise ConfigError(f"`add_classes` must be between 0 and {_MAX_CLASSES:,}, not {self.add_classes}")
         if self.classes and self.add_classes:
             raise ConfigError("`classes` replaces the head and `add_classes` keeps it. Use only one of them")
+        if Start.parse(self.start) and self.has_new_head:
+            raise ConfigError("`classes` and `add_classes` decide how the head starts. Omit `start`")
         if self.rehearse and self.examples is None:
             raise ConfigError("`rehearse` needs `examples`. Pass inputs like the model's original training data")
         if self.rehearse and self.classes:

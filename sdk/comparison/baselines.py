@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -14,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.training.optimizer_step import make_
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.device.training.optimizer import build_optimizer
+from fleetfed.device.training.pace import measure_rate, rate_factors
 from fleetfed.device.training.trainer import Floats, TrainingDeclinedError
 from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel, Round
@@ -106,6 +109,7 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
     card = initial.card
     order = np.empty(0, dtype=np.int64)
     batches = FeatureCache().batches(data, card)
+    measured_rate = 0.0
     with initial.open() as model:
         for examples, training in stages:
             while len(order) < examples:
@@ -113,9 +117,13 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
             stage_rows, order = np.split(order, [examples])
             optimizer = build_optimizer(training, noise=0)
             by_class = class_weights(training.class_weight, card, data)
+            factors = rate_factors(math.ceil(examples / card.batch))
             for start in range(0, examples, card.batch):
                 x, y = batches(model, data, rows := stage_rows[start : start + card.batch])
                 w = apply_class_weights(card, y, data.weights(rows), by_class)
+                if training.pace:
+                    measured_rate = measured_rate or measure_rate(model, optimizer, x, y, w)
+                    optimizer = replace(optimizer, lr=measured_rate * training.pace * factors[start // card.batch])
                 model.train_epoch(x, y, optimizer=optimizer, order=np.arange(len(rows)), w=w)
             yield model
 

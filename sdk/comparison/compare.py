@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import tempfile
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
@@ -62,7 +62,7 @@ def compare(
     with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
         devices = Devices(experiment, Path(directory))
         scorer, examples = make_scorer(devices, validation)
-        trials = _Trials(devices, [experiment.round_of(row) for row in rows], scorer, progress)
+        trials = _Trials(devices, [experiment.round_of(row, history) for row in rows], scorer, progress)
         results = {RUN_LABEL: trials.run(model, rows, use_history=validation is None), FEDAVG_LABEL: trials.fedavg()}
         if experiment.trainer is None:
             results[CENTRAL_LABEL] = trials.central()
@@ -157,8 +157,7 @@ class _Trials:
     def central(self) -> Result:
         data = baselines.pool([self._devices.examples(name)[0] for name in self._participants])
         stages = [
-            self._make_stage(sum(self._examples_seen[round_.number].values()), round_.training)
-            for round_ in self._rounds
+            self._make_stage(self._examples_seen[round_.number].values(), round_.training) for round_ in self._rounds
         ]
         models = baselines.train(
             self._experiment.initial, data, self._with_progress(CENTRAL_LABEL, stages), seed=self._experiment.seed
@@ -193,7 +192,7 @@ class _Trials:
             versions = (weights for weights, _ in baselines.fedavg(self._devices, rounds))
         else:
             stages = [
-                self._make_stage(self._examples_seen[number].get(name, 0), training)
+                self._make_stage([self._examples_seen[number].get(name, 0)], training)
                 for number, training in training_by_round.items()
             ]
             data = self._devices.examples(name)[0]
@@ -201,8 +200,11 @@ class _Trials:
             versions = (model.get_weights() for model in models)
         return deque(versions, maxlen=1).pop()
 
-    def _make_stage(self, examples: int, training: Training) -> Stage:
-        """Return a stage without the measures against client drift: FedProx, and freezing batch statistics midway."""
+    def _make_stage(self, examples_seen: Iterable[int], training: Training) -> Stage:
+        """Return a stage with the work of some devices, without FedProx or freezing batch statistics midway."""
+        batch = self._card.batch // 2 if training.pace else self._card.batch
+        repeated = min(training.min_steps, training.max_steps or training.min_steps) * batch
+        examples = sum(max(seen, repeated) for seen in examples_seen if seen)
         return examples, replace(training, proximal=0.0, live_statistics=self._rounds[0].training.live_statistics)
 
     def _count_examples(self, names: Sequence[str]) -> int:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from types import NoneType
 from typing import Any, Self
 
 from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
+from fleetfed.cloud_coordinator.coordinator.training.pace import choose_training
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Floats, Trainer
@@ -104,16 +105,16 @@ class Experiment:
         """Return the rows of the rounds that made a version after the initial model."""
         return [row for row in history[self.earlier_rows :] if row["version"]]
 
-    def round_of(self, row: Row) -> Round:
-        """Return the participants and their training settings for one of the `rows`."""
+    def round_of(self, row: Row, history: Sequence[Row]) -> Round:
+        """Return the participants and their training settings for one of the `rows` of a history."""
         if recorded := self.recorded.get(row["round"]):
             common = recorded.training
             overrides = recorded.training_for
         else:
-            count = row["version"] - 1
+            losses = {earlier["version"]: earlier.get("training_loss") for earlier in history if earlier["version"]}
+            base = row["version"] - 1
             overrides = self.config.training_for
-            common = self.config.training.for_round(count, self.initial.card.optimizer)
-            common = replace(common, live_statistics=count <= self.config.statistics_rounds)
+            common = choose_training(self.config, self.initial.card, rounds=base - 1, loss=losses.get(base))
 
         def training_of(device: str) -> Training:
             labels = self.labels.get(device, {}).items()

@@ -1,4 +1,4 @@
-"""Store in a card whether a model arrives with a trained output layer, as `is_untrained` judges it. Pure.
+"""Store in a card how its model arrives. Pure.
 
 A builder does this once. After a round, the weights can no longer tell.
 """
@@ -13,17 +13,33 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.card import ModelCard, file_fields
+from fleetfed.shared.model.start import Start
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
-from fleetfed.shared.model.untrained import is_untrained
+from fleetfed.shared.model.untrained import start_of_weights
 
 
-def with_arrival(file: bytes, card: ModelCard) -> ModelCard:
-    """Return the card of a newly built model, with `ModelCard.arrived_trained` decided from its weights."""
-    return replace(card, arrived_trained=not is_untrained(file, replace(card, arrived_trained=True)))
+def with_start(card: ModelCard, start: Start) -> ModelCard:
+    """Return the card of a newly built model that starts so."""
+    has_fixed_inputs = start is not Start.RANDOM and bool(card.inputs)
+    return replace(card, arrived_trained=start is Start.TRAINED, has_fixed_inputs=has_fixed_inputs)
 
 
-def draft_card(tensors: Mapping[str, NDArray[Any]], **fields: Any) -> ModelCard:
-    """Return `with_arrival` for a model whose file is not written yet, because its graph depends on the answer.
+def with_arrival(file: bytes, card: ModelCard, *, stated: Start | None = None, has_base: bool = False) -> ModelCard:
+    """Return the card of a newly built model, with the start that the user has stated, or else that its weights show.
+
+    Args:
+        file, card: the model.
+        stated: the user's option.
+        has_base: whether layers outside the weight table are trained.
+    """
+    if stated is not None:
+        return replace(with_start(card, stated), is_pretrained=stated is Start.TRAINED)
+    start = start_of_weights(file, card)
+    return with_start(card, Start.NEW_HEAD if has_base and start is Start.RANDOM else start)
+
+
+def draft_file(tensors: Mapping[str, NDArray[Any]], **fields: Any) -> tuple[bytes, ModelCard]:
+    """Return the weights and the card of a model whose file is not written yet, because its graph depends on them.
 
     Args:
         tensors: the weight table, by name.
@@ -35,4 +51,4 @@ def draft_card(tensors: Mapping[str, NDArray[Any]], **fields: Any) -> ModelCard:
         slots.append(TensorSlot(name=name, shape=values.shape, dtype=FLOAT32, offset=offset))
         offset = slots[-1].end
     file = b"".join(np.asarray(values, "<f4").tobytes() for values in tensors.values())
-    return with_arrival(file, ModelCard(**fields, **file_fields(file, tuple(slots))))
+    return file, ModelCard(**fields, **file_fields(file, tuple(slots)))

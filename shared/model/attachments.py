@@ -16,7 +16,12 @@ MAX_REHEARSAL_EXAMPLES: Final = 256
 MAX_REHEARSAL_BYTES: Final = 16 * limits.MIB
 ORIGINAL_LOGITS_INPUT: Final = "original_logits"
 IS_REHEARSED_INPUT: Final = "is_rehearsed"
-"""Extra inputs of a training step. For examples with ``is_rehearsed`` = 1, ``original_logits`` replaces the target."""
+"""Extra inputs of a training step. For examples with ``is_rehearsed`` = 1, ``original_logits`` replaces the target.
+
+For the other examples of a paced classifier, it may hold offsets (Menon et al. 2021, "Long-tail Learning via Logit
+Adjustment"). An example whose offsets are not all 0 trains on ``logits / LABEL_TEMPERATURE + offsets``."""
+LABEL_TEMPERATURE: Final = 2.0
+"""Widens the margin of a labeled example, so that it survives the mean with devices that lack this example."""
 DISTILLATION_TEMPERATURE: Final = 4.0
 """Softens a rehearsal's targets, so that each example also preserves the scores of the other classes."""
 MIN_PROBABILITY: Final = 1e-30

@@ -26,10 +26,11 @@ class OptimizerSettings:
 
     Attributes:
         optimizer: The devices' optimizer. The update rules are the same as in Keras. Defaults to the model's compiled
-            optimizer, and otherwise to SGD. If you choose another one, no compiled setting applies.
+            optimizer, or else to that of its recipe, which `fleetfed model check` prints. If you choose another one,
+            none of the model's settings applies.
         learning_rate: The learning rate for local training, or a schedule by round, such as ``{1 = 1e-3, 80 = 2e-4}``.
-            Rounds count from the model's publication. Defaults to the compiled one, and otherwise to 0.05 for SGD and
-            0.001 for the others.
+            Rounds count from the model's publication. Defaults to the model's. With another optimizer, it defaults to
+            0.05 for SGD and 0.001 for the others. If you set this or ``optimizer``, a classifier does not pace itself.
         momentum: The momentum for SGD. Other optimizers ignore it. Defaults to the compiled one, or 0.9.
         beta1: The decay rate of the first moment. SGD and RMSprop ignore it. Defaults to the compiled one, or 0.9.
         beta2: The decay rate of the second moment, which is RMSprop's ``rho``. SGD ignores it. Defaults to the compiled

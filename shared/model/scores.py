@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.attachments import MIN_COMPLEMENT_PROBABILITY, MIN_PROBABILITY
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 
 _MIN_PROBABILITY: Final = 1 / 512
@@ -84,6 +85,16 @@ def counted_mask(card: ModelCard, output: Output, x: Array, target: Array) -> ND
     if output.ignore_class is not None:
         mask &= target != output.ignore_class
     return mask
+
+
+def logits_of(output: Output, predicted: Array) -> Array:
+    """Return a classifier's logits for its outputs, which may be probabilities."""
+    if not output.probabilities:
+        return predicted
+    logits: Array = np.log(np.maximum(predicted, MIN_PROBABILITY))
+    if output.is_binary:
+        logits -= np.log(np.maximum(1 - predicted, MIN_COMPLEMENT_PROBABILITY))
+    return logits
 
 
 def answers_of(output: Output, predicted: Array) -> Array:

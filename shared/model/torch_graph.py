@@ -21,6 +21,7 @@ from fleetfed.shared.model.arrays import Array, join
 from fleetfed.shared.model.attachments import (
     DISTILLATION_TEMPERATURE,
     IS_REHEARSED_INPUT,
+    LABEL_TEMPERATURE,
     MIN_COMPLEMENT_PROBABILITY,
     MIN_PROBABILITY,
     ORIGINAL_LOGITS_INPUT,
@@ -167,7 +168,9 @@ class TorchGraph:
             if IS_REHEARSED_INPUT in batch:
                 is_local = 1 - batch[IS_REHEARSED_INPUT]
                 local_loss = self._loss(raw, batch | {"w": batch["w"] * is_local})
-                objective = local_loss + self._rehearsal_loss(raw, batch)
+                has_offsets = batch[ORIGINAL_LOGITS_INPUT][is_local > 0].any()
+                objective = self._softened_loss(raw, batch) if has_offsets else local_loss
+                objective = objective + self._rehearsal_loss(raw, batch)
                 # The reported loss covers only the device's own examples.
                 loss = local_loss / float(is_local.mean())
             else:
@@ -237,23 +240,38 @@ class TorchGraph:
             raw = raw.movedim(1, -1)
         return raw.reshape(-1, *output.shape)
 
+    def _logits(self, raw: Any) -> Any:
+        output = self._card.output
+        scores = self._to_card_shape(raw)
+        if not output.probabilities:
+            return scores
+        logits = scores.clamp(min=MIN_PROBABILITY).log()
+        return logits - (1 - scores).clamp(min=MIN_COMPLEMENT_PROBABILITY).log() if output.is_binary else logits
+
+    def _softened_loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
+        """Return the own examples' part of a batch's loss, as `autodiff.objective.softened_losses` has it."""
+        logits = self._logits(raw)
+        arrays = feeds[ORIGINAL_LOGITS_INPUT], feeds["y"], feeds["w"] * (1 - feeds[IS_REHEARSED_INPUT])
+        offsets, y, w = (torch.tensor(array, device=logits.device) for array in arrays)
+        softened = logits / LABEL_TEMPERATURE + offsets
+        if self._card.output.is_binary:
+            losses = functional.binary_cross_entropy_with_logits(softened[:, 0], y.float(), reduction="none")
+        else:
+            losses = functional.cross_entropy(softened, y.long(), reduction="none")
+        return (losses * w).mean() * LABEL_TEMPERATURE
+
     def _rehearsal_loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
         """Return the rehearsed examples' part of a batch's loss, as `autodiff.objective.rehearsal_losses` has it."""
         output = self._card.output
-        logits = scores = self._to_card_shape(raw)
-        if output.probabilities:
-            logits = scores.clamp(min=MIN_PROBABILITY).log()
-            if output.is_binary:
-                logits = logits - (1 - scores).clamp(min=MIN_COMPLEMENT_PROBABILITY).log()
-        softened = logits / DISTILLATION_TEMPERATURE
-        original = torch.tensor(feeds[ORIGINAL_LOGITS_INPUT], device=scores.device) / DISTILLATION_TEMPERATURE
+        softened = self._logits(raw) / DISTILLATION_TEMPERATURE
+        original = torch.tensor(feeds[ORIGINAL_LOGITS_INPUT], device=softened.device) / DISTILLATION_TEMPERATURE
         if output.is_binary:
             losses = (functional.softplus(softened) - softened * original.sigmoid()).mean(-1)
         else:
             losses = -(softened.log_softmax(-1) * original.softmax(-1)).sum(-1)
         if "w_y" in feeds:
-            losses = losses * torch.tensor(feeds["w_y"], device=scores.device)
-        w = torch.tensor(feeds["w"] * feeds[IS_REHEARSED_INPUT], device=scores.device)
+            losses = losses * torch.tensor(feeds["w_y"], device=softened.device)
+        w = torch.tensor(feeds["w"] * feeds[IS_REHEARSED_INPUT], device=softened.device)
         return (losses.reshape(len(w), -1).mean(1) * w).mean() * DISTILLATION_TEMPERATURE**2
 
     def _loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:

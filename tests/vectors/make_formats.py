@@ -123,7 +123,9 @@ def _owner(line: str) -> str:
 
 
 def _extends(new: str, old: str) -> bool:
-    """Return whether a union of tagged classes has gained further ones."""
+    """Return whether a union of tagged classes has gained further ones, or a field with a default is now optional."""
+    if (field := re.fullmatch(r"(\S+): (.+) = \S+", old)) and new == f"{field[1]}: [{field[2]}, NoneType] (sparse)":
+        return True
     return bool(re.fullmatch(r"\S+: \[\w+(, \w+)+\]", old)) and new.startswith(f"{old[:-1]}, ")
 
 

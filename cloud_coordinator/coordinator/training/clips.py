@@ -19,10 +19,11 @@ from numpy.typing import NDArray
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
-from fleetfed.cloud_coordinator.coordinator.training.votes import clamp_to_median
+from fleetfed.cloud_coordinator.coordinator.training.votes import clamp_to_median, trim
 from fleetfed.shared.aggregate.lanes import MAX_QUANTIZATION_BITS, levels
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.recipe import LABELED_PICTURE_WEIGHT, recipe_of
 from fleetfed.shared.patch.delta import Weights, rms
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
@@ -100,7 +101,10 @@ def next_clips(
     share = weight / train.quantization.weight_cap
     usual_weight = state.weight or weight
     old_clips = np.array(state.clips)
-    reach = config.reach * share * _tensor_scales(weights, card)
+    recipe = recipe_of(card)
+    # If only labels count, one device may have nearly the whole weight.
+    largest_share = min(meta.weight / train.quantization.weight_cap, 1.0) if recipe.weighs_labels else share
+    reach = config.reach * largest_share * _tensor_scales(weights, card)
     typical_rms = np.exp2(
         [clamp_to_median(total, [vote.log2_rms[i] for vote in votes]) for i, total in enumerate(meta.log2_rms)]
     )
@@ -138,17 +142,24 @@ def next_clips(
             usual_weight * _MAX_UPDATE_WEIGHT_CHANGE_FACTOR,
         ),
         measured=True,
+        loss=trim(meta.training_loss or 0.0, [vote.training_loss or 0.0 for vote in votes])
+        if recipe.measures_rate
+        else None,
         at_ceiling=bool((is_trained & (target_clips > ceiling)).any()),
     )
 
 
-def has_suspect_weight(state: ClipState, meta: MetaSum) -> bool:
+def has_suspect_weight(state: ClipState, meta: MetaSum, card: ModelCard) -> bool:
     """Return whether a round's total weight has jumped, or far exceeds the number of examples.
 
     The weight scales the step and the next clips. In a masked sum, one device can forge it.
     """
+    per_example = meta.weight / max(meta.examples, meta.count)
+    if recipe_of(card).weighs_labels:
+        # Its weight jumps whenever a device gets its first labels.
+        return per_example > _SUSPECT_UPDATE_WEIGHT_JUMP_FACTOR * LABELED_PICTURE_WEIGHT
     jump = meta.weight / meta.count / state.weight if state.weight else 1.0
-    return max(jump, 1 / jump, meta.weight / max(meta.examples, meta.count)) > _SUSPECT_UPDATE_WEIGHT_JUMP_FACTOR
+    return max(jump, 1 / jump, per_example) > _SUSPECT_UPDATE_WEIGHT_JUMP_FACTOR
 
 
 def _tensor_scales(weights: Weights, card: ModelCard) -> Vector:

@@ -11,6 +11,7 @@ from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.recipe import recipe_of
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
 _CLIPPED_TENSOR_FRACTION_TO_WARN: Final = 0.1
@@ -31,7 +32,7 @@ def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card:
     if is_truncated and train.robust is not Robust.NONE:
         yield Limit.ROBUST
     # Skip this check after clipping: a device that lowers its weight to fit the clips would look capped.
-    if not is_truncated and _caps_weights(train, meta):
+    if not (is_truncated or recipe_of(card).weighs_labels) and _caps_weights(train, meta):
         yield Limit.WEIGHT_CAP
     slots = sum(count for i, count in enumerate(train.sketch) if i not in quantization.statistics)
     budget = 0 if card.local_base else config.narrow_lane_budget(train.dimension)

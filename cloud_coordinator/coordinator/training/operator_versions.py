@@ -36,6 +36,7 @@ from fleetfed.shared.errors import (
 )
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.chance import has_trained_head
+from fleetfed.shared.model.recipe import choose_recipe, with_recipe, without_recipe
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
 from fleetfed.shared.patch.delta import apply_patch
@@ -123,7 +124,8 @@ def _known_builds(versions: Versions, source: SourceModel) -> Iterator[SourceMod
             file, encoded = versions.blobs.get(latest.file), versions.blobs.get(latest.card)
             yield SourceModel(file=file, card=versions.card(latest), encoded_card=encoded)
     # The policy has only digests, and an older version's file may be gone. So this card is guessed.
-    card = replace(source.card, arrived_trained=not source.card.arrived_trained)
+    card = replace(without_recipe(source.card), arrived_trained=not source.card.arrived_trained)
+    card = with_recipe(card, choose_recipe(card)) if card.inputs else card
     digest = publishable_card(card.encode()).ref.digest
     policy = versions.policy()
     was_used = any(record.card_ref.digest == digest for record in versions.recent)

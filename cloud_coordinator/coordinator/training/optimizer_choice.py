@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName
 from fleetfed.cloud_coordinator.coordinator.settings.aggregation import AggregationConfig, default_budget
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.recipe import recipe_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ def choose_optimizer(
         return OptimizerChoice(config.factory)
     if config.name is not None:
         return OptimizerChoice(config.name.value)
-    if card.can_forget:
+    if not recipe_of(card).has_momentum:
         reason = "the model arrived trained and has no rehearsal examples, so momentum would make it forget faster"
     elif is_private:
         reason = "momentum gains nothing with differential privacy"

@@ -13,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
 from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
+from fleetfed.cloud_coordinator.coordinator.training.pace import choose_training
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.counts import count_words
@@ -110,7 +111,7 @@ def training_purpose(
         ValueError: No lane is wide enough for the sum of this many contributions at this bit width.
     """
     _check_signatures(card)
-    training = config.training.for_round(history.rounds + 1, card.optimizer)
+    training = choose_training(config, card, rounds=history.rounds, loss=base.clips.loss)
     if training.clip_norm and card.signatures and not card.clips:
         raise ConfigError(
             f"training.clip_norm: model {card.name} was built without gradient clipping. Rebuild the model with "
@@ -118,7 +119,7 @@ def training_purpose(
         )
     class_weights(config.training.class_weight, card)
     analytics = _with_metrics(analytics, config, card)
-    live = card.always_live or history.rounds < config.statistics_rounds
+    live = training.live_statistics
     quantization = _quantization(config, base, card, training, live=live)
     sketch: tuple[int, ...] = ()
     if budget := config.narrow_lane_budget(card.parameters):
@@ -154,7 +155,7 @@ def training_purpose(
         dimension=card.parameters,
         metric=card.metric,
         quantization=quantization,
-        training=replace(training, live_statistics=live, seconds=seconds or config.training.seconds),
+        training=replace(training, seconds=seconds or config.training.seconds),
         training_for=config.training_for,
         sketch=sketch,
         robust=config.aggregation.robust,
@@ -269,7 +270,7 @@ def _quantization(
     bits = max(base.clips.bits, _MIN_VALUE_BITS_WITH_MOVING_STATS) if live and card.statistics else base.clips.bits
     clips = base.clips.clips
     if not base.clips.measured and training.optimizer is not Optimizer.SGD and training.learning_rate:
-        reach = _STEPS_PER_EPOCH_FOR_FIRST_CLIP * training.learning_rate * training.epochs
+        reach = _STEPS_PER_EPOCH_FOR_FIRST_CLIP * training.highest_rate * training.epochs
         clips = tuple(clip if i in card.statistics else min(clip, reach) for i, clip in enumerate(clips))
     compares_updates = config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE
     return Quantization(

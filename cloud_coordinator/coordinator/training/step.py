@@ -438,7 +438,7 @@ class _Stages:
         )
         if clips.at_ceiling:
             self.limits.add(Limit.CLIPS)
-        if summed.votes and has_suspect_weight(clips, summed.meta):
+        if summed.votes and has_suspect_weight(clips, summed.meta, self._card):
             self.limits.add(Limit.TOTAL_WEIGHT)
         return clips
 

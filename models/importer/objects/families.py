@@ -32,7 +32,6 @@ POST_PROCESSING_OPERATOR: Final = "TFLite_Detection_PostProcess"
 class _SeparateBranches(ABC):
     """A detector whose boxes and classes come from different convolutions."""
 
-    hidden_layers_learning_rate = 0.01
     boxes: int
     logits: int
 
@@ -67,8 +66,6 @@ class Ssd(_SeparateBranches):
 
     Attributes:
         name: the family's name.
-        epsilon: Adam's epsilon. With the larger value of `Yolo`, an SSD hardly learns.
-        hidden_layers_learning_rate: Adam's rate if `Objects.trains_hidden_layers`.
         boxes, logits: the indices of the tensors that `decode` and `by_class` take.
         outputs, scales: the values for `Origin.outputs` and `Origin.box_scales`.
         objects: the detector's settings, with the family's usual threshold. Class names and trained classes are not set
@@ -76,7 +73,6 @@ class Ssd(_SeparateBranches):
     """
 
     name = "SSD"
-    epsilon = 0.007
 
     def __init__(self, data: bytes, network: Network, operator: Node, sigmoid: Node) -> None:
         settings = flexbuffers.Loads(bytes(parse_original(data).subgraphs[0].operators[operator.number].customOptions))
@@ -115,7 +111,6 @@ class Yolo(_SeparateBranches):
     """A file whose only output has the shape (1, 4 + classes, candidates). `Ssd` documents the members."""
 
     name = "YOLOv8"
-    epsilon = 0.05
 
     def __init__(self, network: Network, output: int, sigmoid: Node, picture: tuple[int, ...]) -> None:
         self.boxes = output

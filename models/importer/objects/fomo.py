@@ -27,8 +27,6 @@ class Fomo:
     """A file whose only output has the shape (1, rows, columns, 1 + classes). `families.Ssd` documents the members."""
 
     name = "FOMO"
-    epsilon = 0.05
-    hidden_layers_learning_rate = 0.01
     scales: tuple[float, ...] = (1.0,) * 4
 
     def __init__(self, network: Network, output: int, softmax: Node) -> None:

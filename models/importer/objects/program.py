@@ -23,10 +23,13 @@ from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.card import MAX_FEATURE_VALUES_PER_EXAMPLE, Input, Output, Task
+from fleetfed.shared.model.start import Start
 
 
 def check_options(family: Family, options: ImportOptions) -> None:
     """Raise `ConfigError` for options that would change what a detector of this family cannot change."""
+    if options.start not in ("", Start.TRAINED):
+        raise ConfigError(f"it is an object detector ({family.name}), which must be trained already. Omit --start")
     can_grow = isinstance(family, YoloV5)
     fits_objective = not options.objective or (isinstance(family, Fomo) and options.objective == Task.CLASSIFICATION)
     if fits_objective and not options.classes and (can_grow or not options.add_classes):

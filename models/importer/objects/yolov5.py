@@ -35,8 +35,6 @@ class YoloV5:
     """
 
     name = "YOLOv5"
-    epsilon = 0.02
-    hidden_layers_learning_rate = 0.03
 
     def __init__(self, network: Network, output: int, heads: Sequence[Node], picture: tuple[int, ...]) -> None:
         self.heads = heads
