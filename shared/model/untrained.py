@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
+from fleetfed.shared.model.recipe import start_of
 from fleetfed.shared.model.start import Layer, Start, guess_start, layers_of
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, differs_from_import
@@ -32,25 +33,18 @@ def start_of_weights(file: bytes, card: ModelCard) -> Start:
     lacks_head = _has_frozen_class_layer(card) or (card.added_classes and card.counts_as_trained)
     if card.is_pretrained or card.is_local_detector or lacks_head:
         return Start.TRAINED
-    if _is_unchanged_random_import(file, card):
-        return Start.NEW_HEAD if card.has_fixed_inputs else Start.RANDOM
+    if card.origin is not None and not card.counts_as_trained:
+        return Start.TRAINED if differs_from_import(file, card) else start_of(card)
     weights = read_weights(file, card.table)
     parts = zip(card.tensors, card.table.splits(), strict=True)
     tensors = {slot.name: weights[part].reshape(slot.shape) for slot, part in parts}
     widths = {output.shape[-1] for output in card.outputs if output.shape} | ({card.classes} - {0})
-    if card.is_imported and card.signatures != INFERENCE_SIGNATURES:
-        return guess_start(_imported_layers(tensors, widths))
-    return guess_start(layers_of(tensors.items(), widths, is_named=bool(card.inputs)))
-
-
-def _is_unchanged_random_import(file: bytes, card: ModelCard) -> bool:
-    """Return whether the import has found the weights untrained, and nothing shows that they have changed since."""
-    if not card.is_imported or card.counts_as_trained:
-        return False
-    if card.origin is not None:
-        return not differs_from_import(file, card)
-    is_trainable = card.signatures != INFERENCE_SIGNATURES
-    return is_trainable and not any(slot.name.endswith(BIAS_ROLE) for slot in card.tensors)
+    if not card.is_imported or card.signatures == INFERENCE_SIGNATURES:
+        return guess_start(layers_of(tensors.items(), widths, is_named=bool(card.inputs)))
+    # Without a bias, nothing in an import's rescaled filters shows that they have changed.
+    if not (card.counts_as_trained or any(name.endswith(BIAS_ROLE) for name in tensors)):
+        return start_of(card)
+    return guess_start(_imported_layers(tensors, widths))
 
 
 def _imported_layers(tensors: dict[str, NDArray[np.float32]], widths: set[int]) -> list[Layer]:

@@ -113,6 +113,7 @@ def test_uniform_random_weights_get_a_higher_learning_rate_than_trained_ones() -
     for operator in graph.body.operators:
         shape = graph.body.tensors[operator.inputs[1]].shape
         graph.make_constant(operator.inputs[1], np.random.default_rng(0).uniform(-0.3, 0.3, shape).astype(np.float32))
+        graph.make_constant(operator.inputs[2], np.zeros(shape[0], np.float32))
     rates = [each.learning_rate for each in (trained, imported(graph).card.optimizer) if each]
     assert rates == [1e-4, 1e-3]
 

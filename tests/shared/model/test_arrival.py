@@ -17,6 +17,7 @@ from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.models.export.graph import Operator
 from fleetfed.models.loader import load_model
 from fleetfed.shared.model.arrival import with_arrival
+from fleetfed.shared.model.recipe import recipe_of
 
 PICTURES = np.random.default_rng(1).random((64, 8, 8, 1), np.float32)
 LABELS = np.arange(64) % 10
@@ -39,13 +40,13 @@ def test_a_built_in_model_did_not_arrive_trained(name: str) -> None:
 @pytest.mark.parametrize(("options", "expected"), [({}, True), ({"add_classes": 1}, True), ({"classes": 3}, False)])
 def test_an_imported_model_can_forget_unless_its_head_is_new(options: dict[str, int], expected: bool) -> None:
     card = imported(DIGITS_INT8.read_bytes(), **options).card
-    assert (card.arrived_trained, card.can_forget) == (expected, expected)
+    assert (card.arrived_trained, recipe_of(card).has_momentum) == (expected, not expected)
 
 
 @pytest.mark.long
 def test_a_model_that_rehearses_arrived_trained_but_cannot_forget() -> None:
     card = imported(DIGITS_INT8.read_bytes(), examples=PICTURES, rehearse=True).card
-    assert (card.arrived_trained, card.can_forget) == (True, False)
+    assert (card.arrived_trained, recipe_of(card).has_momentum) == (True, True)
 
 
 @pytest.mark.parametrize(("head", "expected"), [(uniform(0.2, 10, 32), False), (trained(10, 32), True)])
@@ -66,7 +67,11 @@ def test_an_imported_trained_base_counts_only_with_a_trained_head(head: Any, exp
         ({"w": trained(64, 1), "b": trained(1)}, 0, True),
         ({"w": trained(64, 1), "b": np.zeros(1)}, 0, False),
         ({"fc.weight": uniform(1 / 8, 2, 64), "fc.bias": uniform(1 / 8, 2)}, 0, False),
-        ({"base.weight": trained(64, 8), "fc.weight": uniform(1 / 8, 10, 64), "fc.bias": trained(10)}, 10, False),
+        (
+            {"base.weight": trained(64, 8), "fc.weight": uniform(1 / 8, 10, 64), "fc.bias": uniform(1 / 8, 10)},
+            10,
+            False,
+        ),
     ],
 )
 def test_named_tensors_arrive_trained_unless_the_output_layer_is_new(

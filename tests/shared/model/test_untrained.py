@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -187,4 +188,6 @@ def test_a_small_imported_head_that_looks_uniform_is_judged_by_its_bias(largest_
     built = imported(perceptron(32, 3))
     kernel, file = np.tile(np.linspace(-0.3, 0.3, 32), 3), bytearray(built.data)
     write_weights(file, built.card.table, np.append(kernel, [0.05, -largest_bias, 0.1]).astype(np.float32))
-    assert is_untrained(bytes(file), built.card) is expected
+    # An import that devices standardize does not carry its original.
+    card = replace(built.card, origin=None, arrived_trained=False, is_pretrained=False)
+    assert is_untrained(bytes(file), card) is expected
