@@ -34,6 +34,8 @@ from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared import errors
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.model import recipe
+from fleetfed.shared.model.start import Start
 from fleetfed.shared.monitoring import failures
 from fleetfed.shared.monitoring.catalog import CATALOG, DEFAULT_PORTS
 from fleetfed.shared.monitoring.config import MonitoringConfig
@@ -381,6 +383,19 @@ def _help(option: argparse.Action) -> str:
     return ((option.help or "") % vars(option)).replace("|", "\\|")
 
 
+def recipe_table() -> str:
+    """The default training of each start and task."""
+    rows = {
+        "Random weights or a new head": recipe.UNTRAINED,
+        "Random weights, imported": recipe.UNTRAINED_IMPORTS[Start.RANDOM],
+        "A new head, imported": recipe.UNTRAINED_IMPORTS[Start.NEW_HEAD],
+        **{f"Trained {kind}": row for kind, row in recipe.TRAINED.items()},
+        "Trained classifier with `--rehearse`": recipe.with_examples(recipe.TRAINED[recipe.Kind.SINGLE_LABEL]),
+    }
+    head = ("Model", *(column.replace("_", " ").capitalize() for column in recipe.UNTRAINED.describe()))
+    return table(head, [(model, *row.describe().values()) for model, row in rows.items()])
+
+
 PARTS: dict[str, Callable[[], str]] = {
     "settings-endpoint": _settings_table(Endpoint),
     "settings-data": _settings_table(DataConfig),
@@ -403,6 +418,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "failures": failure_table,
     "round-states": round_diagram,
     "services": service_help,
+    "recipes": recipe_table,
 }
 
 

@@ -87,7 +87,7 @@ def build(
         sample_rate: The sample rate of the sound that the model takes, in Hz. Audio files need it. A .tflite may
             have its own, and `simulate` gives an untrained model that of its data.
         start: ``trained``, ``new-head`` or ``random``, if the guess from the weights is wrong. It decides the default
-            training; see docs/concepts/training.md.
+            training; see docs/how-to/rounds.md#default-training.
         standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
             A regression also learns standardized targets, and returns them in their own unit. For an anomaly detector,
             pass ``"device"``: each device then uses its own statistics. That is the default for an untrained Keras

@@ -58,7 +58,7 @@ def from_torch(
             An untrained module takes those of a data frame ``x``.
         sample_rate: The sample rate of the sound that the module takes, in Hz. Audio files need it.
         start: ``trained``, ``new-head`` or ``random``, if the guess from the weights is wrong. It decides the default
-            training; see docs/concepts/training.md.
+            training; see docs/how-to/rounds.md#default-training.
 
     Raises:
         ConfigError: The module cannot be trained on these examples, or an argument is invalid.

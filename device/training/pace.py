@@ -19,12 +19,12 @@ from fleetfed.shared.model.optimizers import Optimizer
 from fleetfed.shared.model.scores import logits_of
 from fleetfed.shared.wire.messages import MAX_MEASURED_LEARNING_RATE
 
-_LOGIT_CHANGE_PER_STEP: Final = 0.2
+_LOGIT_CHANGE_PER_STEP: Final = 0.4
 _PROBING_RATE: Final = 1e-5
 _WARM_UP_FRACTION: Final = 0.1
-_MAX_OFFSET_GAIN: Final = 3.0
-_MIN_BLEND_WEIGHT: Final = 0.4
-_BLEND_WEIGHT_FOR_MISSING_CLASSES: Final = 2.0
+_OFFSET_AT_FULL_COVERAGE: Final = 8.0
+_MIN_BLEND_WEIGHT: Final = 0.2
+_BLEND_WEIGHT_FOR_MISSING_CLASSES: Final = 3.0
 _BLEND_WEIGHT_AS_A_MISSING_CLASS: Final = 0.7
 _SMALLEST_OFFSET: Final = 1e-6
 """An offset of 0 would ask for the plain loss."""
@@ -44,11 +44,12 @@ class Pace:
 
     def __init__(self, output: Output, labels: Array) -> None:
         self._output = output
-        counts = np.bincount(labels, minlength=output.classes)
-        self._is_missing = counts == 0
-        self.coverage = np.count_nonzero(counts) / min(output.classes, len(labels)) if len(labels) else 1.0
-        # If a device has nearly all classes, those that it lacks are rare, and need more help.
-        offsets = (1 + (_MAX_OFFSET_GAIN - 1) * self.coverage**2) * np.log1p(counts)
+        is_present = np.isin(np.arange(output.classes), labels)
+        self._is_missing = ~is_present
+        self.coverage = int(is_present.sum()) / min(output.classes, len(labels)) if len(labels) else 1.0
+        # A head start keeps the labels from pushing the missing classes down. If a device has nearly all classes, those
+        # that it lacks are rare, and need more help.
+        offsets = _OFFSET_AT_FULL_COVERAGE * self.coverage * is_present
         self.offsets = ((np.diff(offsets) if output.is_binary else offsets) + _SMALLEST_OFFSET).astype(np.float32)
 
     def blend_weights(self, logits: Array) -> Array:

@@ -1,6 +1,6 @@
 """One table says how a model trains by default, from how it starts and what it learns. Pure.
 
-Builders, devices and the coordinator only look a row up. docs/concepts/training.md shows the table.
+Builders, devices and the coordinator only look a row up. docs/how-to/rounds.md#default-training shows the table.
 """
 
 from __future__ import annotations

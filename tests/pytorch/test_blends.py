@@ -3,11 +3,13 @@
 import numpy as np
 import pytest
 from fleetfed_testing.forgetting import check_rehearsal_loss, check_unseen_digits_are_kept, rows
+from fleetfed_testing.pacing import assert_offsets_soften_the_loss
 
 import fleetfed
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.rebuilt import in_fleets_file
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.recipe import recipe_of
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -76,3 +78,17 @@ def test_new_build_fits_the_fleets_file_unless_a_frozen_tensor_differs() -> None
         fleets.card.check_file(in_fleets_file(second, fleets))
     modules = [trained(nn.Linear(5, 5).requires_grad_(False), nn.Linear(5, 3), seed=seed) for seed in (1, 2)]
     assert in_fleets_file(*(built(module, send_base=True) for module in modules)) is None
+
+
+@pytest.mark.parametrize(("units", "ending"), [(3, nn.Identity()), (3, nn.Softmax(-1)), (1, nn.Sigmoid())])
+def test_trained_classifier_paces_itself(units, ending) -> None:
+    module = trained(nn.Linear(5, 4), nn.Tanh(), nn.Linear(4, units), ending)
+    run = fleetfed.from_torch(module, X, LABELS % max(units, 2), batch_size=8)
+    assert (recipe_of(run.card).measures_rate, run.card.optimizer.learning_rate) == (True, 1e-4)
+    assert_offsets_soften_the_loss(Model(run.model, run.card, module=run.module))
+
+
+def test_trained_regression_gets_the_cautious_optimizer_unless_its_start_is_stated() -> None:
+    module = trained(nn.Linear(5, 4), nn.Linear(4, 1))
+    assert fleetfed.from_torch(module, X, X[:, 0]).card.optimizer.learning_rate == 1e-4
+    assert fleetfed.from_torch(module, X, X[:, 0], start="random").card.optimizer is None

@@ -63,6 +63,14 @@ def test_a_released_field_changes_only_with_the_format_but_may_gain_a_purpose() 
     assert not formats.incompatible(RELEASED, [each.replace("Evaluate", "Evaluate, Uptime") for each in RELEASED])
 
 
+def test_a_field_with_a_default_may_become_optional():
+    released, omitted, as_nil = (
+        [*RELEASED, f"Plan.limit: {each}"] for each in ("int = 1", "[int, NoneType] (sparse)", "[int, NoneType]")
+    )
+    assert not formats.incompatible(released, omitted)
+    assert formats.incompatible(released, as_nil)
+
+
 def test_an_older_release_allows_any_addition_but_no_change():
     assert not formats.incompatible(RELEASED, [*RELEASED, "Plan.limit: int = 0"], is_previous=False)
     assert formats.incompatible(RELEASED, RELEASED[:-1], is_previous=False)

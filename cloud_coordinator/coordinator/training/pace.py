@@ -11,8 +11,10 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.recipe import MIN_PACED_STEPS, recipe_of
 from fleetfed.shared.wire.messages import Training
 
-_LOSS_FOR_FULL_PACE: Final = 2.0
+_LOSS_FOR_FULL_PACE: Final = 1.0
 _SLOWEST_PACE: Final = 1 / 16
+_DEFAULT_STATISTICS_ROUNDS: Final = 2
+"""A classifier that paces itself has none. It learns more in these rounds, and forgets less."""
 
 
 def pace_after(loss: float | None) -> float:
@@ -37,10 +39,14 @@ def choose_training(config: RoundConfig, card: ModelCard, *, rounds: int, loss: 
     """
     stated = config.training
     recipe = recipe_of(card)
-    learns_statistics = card.always_live or rounds < config.statistics_rounds
-    training = replace(stated.for_round(rounds + 1, card.optimizer), live_statistics=learns_statistics)
-    # A DP round reports no loss. A round that learns statistics has no blends.
-    if not recipe.is_paced or config.privacy is not None or (learns_statistics and card.statistics):
-        return training
-    paced = replace(training, min_steps=MIN_PACED_STEPS, pace=pace_after(loss) if recipe.measures_rate else 0.0)
-    return paced.yielding_to(rate=bool(stated.learning_rate or stated.optimizer), epochs=stated.epochs is not None)
+    plain = training = stated.for_round(rounds + 1, card.optimizer)
+    # A DP round reports no loss.
+    if recipe.is_paced and config.privacy is None:
+        paced = replace(plain, min_steps=MIN_PACED_STEPS, pace=pace_after(loss) if recipe.measures_rate else 0.0)
+        training = paced.yielding_to(rate=bool(stated.learning_rate or stated.optimizer), epochs=bool(stated.epochs))
+    statistics_rounds = config.statistics_rounds
+    if statistics_rounds is None:
+        statistics_rounds = 0 if training.pace else _DEFAULT_STATISTICS_ROUNDS
+    is_live = card.always_live or rounds < statistics_rounds
+    # A round that learns statistics has no blends.
+    return replace(plain if is_live and card.statistics else training, live_statistics=is_live)

@@ -88,7 +88,7 @@ def test_a_step_at_the_measured_rate_moves_any_models_logits_alike(scale):
     rate = measure_rate(model, Adam(), x, y, None)
     assert (model.get_weights() == weights).all()
     model.train_epoch(x, y, optimizer=Adam(lr=rate), order=np.arange(16))
-    assert np.sqrt((model.infer(x) - before).var(axis=1).mean()) == pytest.approx(0.2, rel=0.3)
+    assert np.sqrt((model.infer(x) - before).var(axis=1).mean()) == pytest.approx(0.4, rel=0.3)
 
 
 def test_a_device_with_few_classes_is_slower_and_rehearses_the_others_more():

@@ -5,11 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from fleetfed_testing.forgetting import check_rehearsal_loss, check_unseen_digits_are_kept, rows
+from fleetfed_testing.pacing import assert_offsets_soften_the_loss
 
 import fleetfed
 from fleetfed.models.assembly.rebuilt import in_fleets_file
 from fleetfed.models.builder import build
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.recipe import recipe_of
 from fleetfed.shared.model.table import read_weights
 
 keras = pytest.importorskip("keras")
@@ -71,3 +73,36 @@ def test_new_build_fits_the_fleets_file_unless_more_than_its_weights_differ() ->
         assert np.array_equal(read_weights(file, fleets.card.table), read_weights(published.data, published.card.table))
     assert (in_fleets_file(other, new), in_fleets_file(other, first)) == (None, None)
     assert in_fleets_file(replace(second, card=replace(second.card, batch=2)), first) is None
+
+
+def uncompiled(*layers, **options):
+    model = model_of((5,), *layers, **options)
+    model.optimizer = None
+    return model
+
+
+@pytest.mark.parametrize(
+    ("units", "activation", "loss"),
+    [
+        (3, "softmax", SPARSE),
+        (3, None, keras.losses.CategoricalCrossentropy(from_logits=True)),
+        (1, "sigmoid", "binary_crossentropy"),
+    ],
+)
+def test_trained_classifier_without_an_optimizer_paces_itself(units, activation, loss) -> None:
+    built = build(uncompiled(L.Dense(4, "tanh"), L.Dense(units, activation), loss=loss), batch_size=8)
+    assert (recipe_of(built.card).measures_rate, built.card.optimizer.learning_rate) == (True, 1e-4)
+    assert_offsets_soften_the_loss(Model(built.data, built.card))
+
+
+def test_compiled_optimizer_and_stated_start_win() -> None:
+    compiled = build(model_of((5,), L.Dense(3, "softmax"))).card
+    assert (recipe_of(compiled).is_paced, compiled.optimizer.learning_rate) == (False, 0.01)
+    stated = build(uncompiled(L.Dense(3, "softmax")), start="random").card
+    assert (stated.optimizer, stated.blends, stated.arrived_trained) == (None, None, False)
+
+
+def test_build_without_an_optimizer_fits_a_fleet_that_began_with_random_weights() -> None:
+    new, fitted = (build(uncompiled(L.Dense(3, "softmax", name="scores"), trained=each)) for each in (False, True))
+    new.card.check_file(in_fleets_file(fitted, new))
+    fitted.card.check_file(in_fleets_file(new, fitted))

@@ -49,6 +49,7 @@ def check_rehearsal_loss(model: Model, bias: Callable[[Any], Any]) -> None:
     y = np.ones((card.batch, *(output.target_shape or ())), output.target_dtype)
     original = rng.normal(0, 3, (card.batch, *output.shape)).astype(np.float32)
     is_rehearsed = np.arange(card.batch) >= card.batch - 3
+    original[~is_rehearsed] = 0
     w = np.where(is_rehearsed, 2.5, 1).astype(np.float32)
     own_loss, own_gradient = model.gradients(x, y, w * ~is_rehearsed)
     targets = join({output.name: y, ORIGINAL_LOGITS_INPUT: original, IS_REHEARSED_INPUT: is_rehearsed})

@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.training.pace import choose_training
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.sdk.run import Run
 from fleetfed.shared.config import build
+from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.wire.messages import TrainingFor
 
 MODEL = imported(DIGITS_INT8.read_bytes())
@@ -52,6 +53,15 @@ def test_a_private_round_and_an_earlier_file_are_not_paced():
         training_of(replace(MODEL.card, follows_recipe=False)),
     ):
         assert (training.min_steps, training.pace, training.learning_rate) == (0, 0, 1e-4)
+
+
+@pytest.mark.parametrize(
+    ("table", "is_live"), [({}, False), ({"statistics_rounds": 1}, True), ({"training": {"learning_rate": 0.01}}, True)]
+)
+def test_a_paced_model_keeps_its_statistics_unless_the_user_states_otherwise(table, is_live):
+    card = replace(MODEL.card, kinds=(TensorKind.MEAN,) * len(MODEL.card.tensors))
+    training = training_of(card, **table)
+    assert (training.live_statistics, bool(training.pace)) == (is_live, not is_live)
 
 
 def test_the_pace_falls_with_the_loss_in_a_few_steps():
