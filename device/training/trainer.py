@@ -147,6 +147,7 @@ class Trained:
         holdout_baseline, comparison, profile, counts, release_counts, original_counts: The analytics, filled in by
             the device.
         weight: The update's weight, filled in by the device. If it is 0, ``examples`` is used.
+        full_weight: The same for the weight before any compensation or reduction.
     """
 
     delta: Floats
@@ -168,6 +169,7 @@ class Trained:
     release_counts: tuple[float, ...] = ()
     original_counts: tuple[float, ...] = ()
     weight: int = 0
+    full_weight: int = 0
 
     @classmethod
     def from_tensors(

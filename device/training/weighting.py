@@ -43,6 +43,7 @@ def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelC
     # A picture without a label teaches little, so a device that has only those would dilute the mean.
     if trained.labeled is not None and recipe_of(card).weighs_labels and plan.privacy is None:
         weight = float(trained.labeled * LABELED_PICTURE_WEIGHT)
+    full_weight = plan.train.weight_of(round(weight))
     if training.effective_steps and trained.steps:
         scale = _step_distance(training, training.effective_steps) / _step_distance(training, trained.steps)
     elif trained.planned > trained.steps:
@@ -70,7 +71,7 @@ def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelC
     if scale != 1:
         for part in parts.values():
             trained.delta[part] *= np.float32(scale)
-    return replace(trained, weight=weight)
+    return replace(trained, weight=weight, full_weight=full_weight)
 
 
 def _planned_to_done_ratio(trained: Trained, training: Training) -> float:
