@@ -33,6 +33,8 @@ _WEIGHT_PEAK_TO_RMS_RATIO: Final = 8.0
 """The largest weight of a dense tensor, as a multiple of its rms."""
 _MIN_FIRST_CLIP: Final = 0.2
 """At 16 bits, this clip still resolves two batches of Adam at a learning rate of 0.0001."""
+_FIRST_WORK_IF_LABELS_COUNT: Final = 1.0
+"""Most devices may have no labels, and so a weight of 1. One with many labels must not be an outlier among them."""
 _FIRST_STATISTICS_CLIP_TO_SCALE_RATIO: Final = 4.0
 _MIN_CLIP_TO_UPDATE_RMS_RATIO: Final = 16.0
 _CLIP_DECAY_FACTOR: Final = 0.9
@@ -62,11 +64,13 @@ def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipSt
     """
     if weights.shape != (card.parameters,) or not np.isfinite(weights).all():
         raise ValueError(f"expected {card.parameters} finite weights, found shape {weights.shape} or NaN or infinity")
-    clips = np.maximum(_tensor_scales(weights, card), _MIN_FIRST_CLIP)
+    weighs_labels = recipe_of(card).weighs_labels
+    clips = np.maximum((config.reach if weighs_labels else 1.0) * _tensor_scales(weights, card), _MIN_FIRST_CLIP)
     for i in card.statistics:
         # A new model's variances are 1, and its means are of the order of their square roots.
         clips[i] = _FIRST_STATISTICS_CLIP_TO_SCALE_RATIO * max(clips[i], 1.0)
-    return ClipState(bits=config.first_bits, clips=_clamp_clips(clips))
+    state = ClipState(bits=config.first_bits, clips=_clamp_clips(clips))
+    return replace(state, work=_FIRST_WORK_IF_LABELS_COUNT) if weighs_labels else state
 
 
 def next_clips(
@@ -102,8 +106,8 @@ def next_clips(
     usual_weight = state.weight or weight
     old_clips = np.array(state.clips)
     recipe = recipe_of(card)
-    # If only labels count, one device may have nearly the whole weight.
-    largest_share = min(meta.weight / train.quantization.weight_cap, 1.0) if recipe.weighs_labels else share
+    # If only labels count, a device with the largest weight may follow a round in which nobody had any.
+    largest_share = 1.0 if recipe.weighs_labels else share
     reach = config.reach * largest_share * _tensor_scales(weights, card)
     typical_rms = np.exp2(
         [clamp_to_median(total, [vote.log2_rms[i] for vote in votes]) for i, total in enumerate(meta.log2_rms)]
