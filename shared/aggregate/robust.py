@@ -62,9 +62,12 @@ def robust_sum(updates: Matrix, rule: Robust) -> NDArray[np.int64]:
     return np.asarray((2 * len(updates) * total + kept_count) // (2 * kept_count))
 
 
-def ratios_to_median(norms: Mapping[str, float]) -> dict[str, float]:
-    """Return each norm as a multiple of the median. With the lower median, an outlier shows even among two norms."""
-    median = max(statistics.median_low(norms.values()), 1e-12)
+def ratios_to_median(norms: Mapping[str, float], among: Sequence[str] = ()) -> dict[str, float]:
+    """Return each norm as a multiple of the median, which is that of the names in ``among`` if there are any.
+
+    With the lower median, an outlier shows even among two norms.
+    """
+    median = max(statistics.median_low(norms[name] for name in among or norms), 1e-12)
     return {name: norm / median for name, norm in norms.items()}
 
 

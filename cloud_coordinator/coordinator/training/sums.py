@@ -56,13 +56,15 @@ class RoundSum:
 
         The mean of n honest updates has their norm if they agree, and is sqrt(n) times smaller if they are unrelated.
         The multiple is computed under both assumptions and the lower one is used, so that no site stands out by its
-        size alone.
+        size alone. If some sums weigh more than 1 per device, only these make the median. An object detector's other
+        sites have no labels, and hardly move.
         """
         if not self._norms:
             return {}
-        agreeing = ratios_to_median(self._norms)
+        weighty = [name for name, meta in self._metas.items() if meta.weight > meta.count]
+        agreeing = ratios_to_median(self._norms, weighty)
         unrelated = ratios_to_median(
-            {name: norm * math.sqrt(self._metas[name].count) for name, norm in self._norms.items()}
+            {name: norm * math.sqrt(self._metas[name].count) for name, norm in self._norms.items()}, weighty
         )
         return {name: min(agreeing[name], unrelated[name]) for name in self._norms}
 
