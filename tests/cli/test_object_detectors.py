@@ -10,7 +10,7 @@ from fleetfed_testing.box_exports import write_export
 from fleetfed_testing.camera_files import GUIDE, share_found, write_files
 from fleetfed_testing.command_line import call
 from fleetfed_testing.documents import ROOT, Command, Reader, steps
-from fleetfed_testing.object_detectors import model, squares
+from fleetfed_testing.object_detectors import model, squares, yolo
 from PIL import Image
 
 from fleetfed.cli import exits
@@ -96,6 +96,7 @@ def test_guide_improves_the_file_in_a_simulation(capsys) -> None:
 @pytest.mark.slow
 def test_guide_teaches_all_robots_an_obstacle_that_one_has_seen(tmp_path: Path) -> None:
     write_files(Path(), pictures=1)
+    Path("detect.tflite").write_bytes(yolo())
     Path("labels.txt").write_text("person\ncar\nfire hydrant\n")
     for seed, name in enumerate(["cones", *(f"robots/robot-{number}" for number in range(1, 6))]):
         x, y = squares(300 if seed < 2 else 30, seed)
