@@ -1,6 +1,6 @@
 """Is a trained file better than the original in its application? One row for each pair of a real file and real data.
 
-Five devices train on raw directories with default settings. A plain runtime then runs the original and the last
+Five devices, or 50, train on raw directories with default settings. A plain runtime then runs the original and the last
 version's written-back file, with the application's own preprocessing and threshold. No release gate protects a row.
 
 - right, false, of: the answers of the trained classes on test data, and the number of their labels.
@@ -9,8 +9,9 @@ version's written-back file, with the application's own preprocessing and thresh
 - others: right and false answers of the other classes. Without labels for them, the original's answers count as right.
 - gate: whether the devices' held-out scores would let the run's last candidate replace the original.
 
-DIRECTORY has ``cameras/``, ``deployed/``, ``mlperf-tiny/`` and ``cifar10-sample.npz``. The rows ``yolov5/*``
-and ``fomo/*`` also need these files from GitHub. None of the three repositories has a license, so do not pass them on.
+DIRECTORY has ``cameras/``, ``deployed/``, ``mlperf-tiny/`` and ``cifar10-sample.npz``. The rows ``yolov5/*``,
+``fomo/*`` and ``yolo/cones-elsewhere`` also need these files from GitHub. None of the four repositories has a license,
+so do not pass them on.
 
 - ``deployed/yolov5n-int8-224.tflite``: kevinjacb/model-convertions at c4053cb985c9, in ``models/yolo/``. It is an
   export of Ultralytics' YOLOv5n for COCO, which is under the GPL-3.0 or AGPL-3.0.
@@ -18,6 +19,8 @@ and ``fomo/*`` also need these files from GitHub. None of the three repositories
   ``bounding_boxes.labels`` of duquesatler/Detec-o-de-Placas-de-Tr-nsito-com-Intelig-ncia-Artificial at 7621e2a2bf.
 - ``road-signs/``: ``images/`` and ``annotations/`` of MuratOzc/traffic-sign-recognition-using-deep-learning at
   e680f0da76e0. They are the 877 labeled pictures of Kaggle's andrewmvd/road-sign-detection, whose page has their terms.
+- ``tracon/``: ``TraCon_dataset/`` of ikatsamenis/Cone-Detection at 7ac4af371e82. Katsamenis et al. 2022 published these
+  labeled photos of cones (arXiv:2205.11830). Only the parts ``val`` and ``test`` are read, and only for testing.
 
     python -m bench.learning.deployed DIRECTORY
     python -m bench.learning.deployed DIRECTORY --rows 'resnet/*' --seeds 1
@@ -59,21 +62,23 @@ from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.shared.wire.metric import worse_by
 
 ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
-    "yolo/trucks": partial(detector, family=YOLO, pictures="trucks", label=7),
+    "yolo/trucks": partial(detector, family=YOLO, pictures="trucks", label=7, rounds=10),
     "yolo/cones": partial(detector, family=YOLO, pictures="cones", label=70),
+    "yolo/cones-elsewhere": partial(detector, family=YOLO, pictures="cones", label=70, tests_elsewhere=True),
     "yolo/one-robot": partial(detector, family=YOLO, pictures="one-robot", label=10),
-    "yolo/thermal": partial(detector, family=YOLO, pictures="thermal", label=0),
-    "yolo/thermal-2-layers": partial(detector, family=YOLO, pictures="thermal", label=0, last_layers=2),
+    "yolo/one-of-50": partial(detector, family=YOLO, pictures="one-robot", label=10, robots=50),
+    "yolo/thermal": partial(detector, family=YOLO, pictures="thermal", label=0, rounds=5),
+    "yolo/thermal-2-layers": partial(detector, family=YOLO, pictures="thermal", label=0, last_layers=2, rounds=5),
     "yolov5/trucks": partial(detector, family=YOLOV5, pictures="trucks", label=7),
     "yolov5/added-cones": partial(detector, family=YOLOV5, pictures="cones", label=COCO_CLASSES),
-    "yolov5/thermal": partial(detector, family=YOLOV5, pictures="thermal", label=0),
-    "fomo/all-signs": partial(road_signs, trained=(0, 1, 2)),
-    "fomo/speed-limits": partial(road_signs, trained=(1,)),
-    "fomo/traffic-lights": partial(road_signs, trained=(2,)),
-    "ssd/trucks": partial(detector, family=SSD, pictures="trucks", label=7),
-    "ssd/cones": partial(detector, family=SSD, pictures="cones", label=79),
-    "ssd/one-robot": partial(detector, family=SSD, pictures="one-robot", label=10),
-    "ssd/thermal": partial(detector, family=SSD, pictures="thermal", label=0),
+    "yolov5/thermal": partial(detector, family=YOLOV5, pictures="thermal", label=0, rounds=5),
+    "fomo/all-signs": partial(road_signs, trained=(0, 1, 2), rounds=3),
+    "fomo/speed-limits": partial(road_signs, trained=(1,), rounds=10),
+    "fomo/traffic-lights": partial(road_signs, trained=(2,), rounds=10),
+    "ssd/trucks": partial(detector, family=SSD, pictures="trucks", label=7, rounds=10),
+    "ssd/cones": partial(detector, family=SSD, pictures="cones", label=79, rounds=10),
+    "ssd/one-robot": partial(detector, family=SSD, pictures="one-robot", label=10, rounds=10),
+    "ssd/thermal": partial(detector, family=SSD, pictures="thermal", label=0, rounds=5),
     "resnet/added-cone": partial(added_class, rehearses=False),
     "resnet/added-cone-rehearsed": partial(added_class, rehearses=True),
     "resnet/blurred": partial(blurred_vehicles, rehearses=False),
@@ -84,7 +89,9 @@ ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
 }
 """Cones take the place of the toaster. Where only one robot has them, they take that of the fire hydrant."""
 SLOW_ROWS: Final[dict[str, Callable[[Path, Path], Job]]] = {
-    "yolo-640/thermal-2-layers": partial(detector, family=YOLO_640, pictures="thermal", label=0, last_layers=2),
+    "yolo-640/thermal-2-layers": partial(
+        detector, family=YOLO_640, pictures="thermal", label=0, last_layers=2, rounds=5
+    ),
 }
 """These run only if --rows selects them."""
 MIN_AP50: Final = {
@@ -94,8 +101,11 @@ MIN_AP50: Final = {
     "yolo-640/thermal-2-layers": 0.29,
 }
 """The limits of the thermal YOLO rows are 0.12 above their originals. In addition, no row's F1 may fall."""
+MIN_F1: Final = {"yolo/cones-elsewhere": 0.47, "yolo/one-robot": 0.45, "yolo/one-of-50": 0.45}
 MIN_KEPT_FRACTION: Final = 0.95
 PROTECTED_ROWS: Final = (
+    "yolo/cones-elsewhere",
+    "yolo/one-of-50",
     "yolov5/trucks",
     "yolov5/added-cones",
     "yolov5/thermal",
@@ -130,7 +140,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--rows", nargs="+", default=list(ROWS), help=f"patterns that select from: {', '.join(rows)}")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    parser.add_argument("--rounds", type=int, help="instead of the five to ten of each row")
+    parser.add_argument("--rounds", type=int, help="instead of the three to ten of each row")
     options = parser.parse_args()
     names = [name for name in rows if any(fnmatch(name, pattern) for pattern in options.rows)]
     if not names:
@@ -162,7 +172,7 @@ def main() -> None:
         mean = Answers(*np.mean(results, axis=0))
         show("mean", mean)
         forgets = name in PROTECTED_ROWS and mean.others_right < MIN_KEPT_FRACTION * original.others_right
-        if forgets or mean.f1 < original.f1 or mean.ap50 < MIN_AP50.get(name, 0):
+        if forgets or mean.f1 < max(original.f1, MIN_F1.get(name, 0)) or mean.ap50 < MIN_AP50.get(name, 0):
             missed.append(name)
     print(f"CPU time: {sum(os.times()[:4]) / 60:.1f} minutes")
     if missed:

@@ -75,17 +75,34 @@ YOLOV5: Final = Family("deployed/yolov5n-int8-224.tflite", 0.25, None)
 SSD: Final = Family("deployed/ssd_mobilenet_v1_coco_quant.tflite", 0.5, None)
 
 
-def detector(source: Path, directory: Path, *, family: Family, pictures: str, label: int, last_layers: int = 0) -> Job:
-    """Train one class. The other classes are judged on the photos of cones and trucks without its labels."""
+def detector(
+    source: Path,
+    directory: Path,
+    *,
+    family: Family,
+    pictures: str,
+    label: int,
+    last_layers: int = 0,
+    robots: int = DEVICES,
+    tests_elsewhere: bool = False,
+    rounds: int = 3,
+) -> Job:
+    """Train one class. The other classes are judged on the photos of cones and trucks without its labels.
+
+    ``robots`` is the size of the fleet of "one-robot". ``tests_elsewhere`` replaces the test photos with TraCon's.
+    """
     photos = {name: _unpack_photos(source, directory, name) for name in TRAINING_PICTURES}
     if pictures == "thermal":
         _write_thermal(source / "deployed/thermal-people.npz", directory, most=family.thermal_pictures_per_device)
     elif pictures == "one-robot":
-        _write_one_robot(photos.pop("cones"), photos["trucks"], directory, label)
+        _write_one_robot(photos.pop("cones"), photos["trucks"], directory, label, robots)
     else:
         for number, path in enumerate(photos.pop(pictures)):
             device = number * DEVICES // TRAINING_PICTURES[pictures]
             _copy_photo(path, directory / (f"fleet/{device}" if device < DEVICES else "test"), number, label)
+    if tests_elsewhere:
+        shutil.rmtree(directory / "test")
+        _write_tracon(source / "tracon", directory / "test", label)
     test = sorted(directory.glob("test/images/*"))
     labels = [_boxes_of(path) for path in test]
     label_count = sum(map(len, labels))
@@ -108,10 +125,10 @@ def detector(source: Path, directory: Path, *, family: Family, pictures: str, la
     options = {"train_classes": [label], "input_range": family.input_range, "last_layers": last_layers}
     if label == COCO_CLASSES:
         options["add_classes"] = 1
-    return Job(source / family.file, options, directory / "fleet", 5 if pictures == "thermal" else 10, judge)
+    return Job(source / family.file, options, directory / "fleet", rounds, judge)
 
 
-def road_signs(source: Path, directory: Path, *, trained: tuple[int, ...]) -> Job:
+def road_signs(source: Path, directory: Path, *, trained: tuple[int, ...], rounds: int) -> Job:
     """Train a FOMO on pictures that its project did not have, labeled in Edge Impulse's format.
 
     It finds few signs in such pictures. So the other classes are also judged on its project's own, which no device has.
@@ -151,7 +168,7 @@ def road_signs(source: Path, directory: Path, *, trained: tuple[int, ...]) -> Jo
         return Answers(hits.sum(), (1 - hits).sum(), label_count, kept.sum(), (1 - kept).sum())
 
     options = {"class_names": names, "train_classes": trained}
-    return Job(source / "deployed/fomo-signs-int8.lite", options, directory / "fleet", 10, judge)
+    return Job(source / "deployed/fomo-signs-int8.lite", options, directory / "fleet", rounds, judge)
 
 
 def _signs_of(picture: Path) -> list[tuple[int, ...]]:
@@ -279,16 +296,29 @@ def _write_thermal(source: Path, directory: Path, most: int) -> None:
             _save_labeled(directory / name, number, Image.fromarray(data["x"][number]), boxes[boxes[:, 3] > 0])
 
 
-def _write_one_robot(cones: list[Path], trucks: list[Path], directory: Path, label: int) -> None:
-    """Give the first robot 16 photos of cones, and each other one 10 photos without cones."""
+def _write_one_robot(cones: list[Path], trucks: list[Path], directory: Path, label: int, robots: int) -> None:
+    """Give the first robot 16 photos of cones, and each other one 10 of 40 photos without cones."""
     split = TRAINING_PICTURES["cones"]
     for number, path in enumerate(cones):
         if number >= split or number % DEVICES == 0:
             _copy_photo(path, directory / ("fleet/0" if number < split else "test"), number, label)
-    for number, path in enumerate(trucks):
-        robot = 1 + number // 10
-        target = directory / (f"fleet/{robot}" if robot < DEVICES else "test")
-        _save_labeled(target, number, Image.open(path), np.empty((0, 5)))
+    first_photos = {f"fleet/{robot}": (robot - 1) * 10 % 40 for robot in range(1, robots)} | {"test": 40}
+    for name, first in first_photos.items():
+        for number in range(first, first + 10):
+            _save_labeled(directory / name, number, Image.open(trucks[number]), np.empty((0, 5)))
+
+
+def _write_tracon(source: Path, directory: Path, label: int) -> None:
+    """Write the 140 photos of TraCon's parts for validation and testing."""
+    for kind in ("images", "labels"):
+        (directory / kind).mkdir(parents=True)
+    for part in ("val", "test"):
+        for path in (source / "images" / part).iterdir():
+            text = (source / "labels" / part / f"{path.stem}.txt").read_text()
+            boxes = np.array(text.split(), float).reshape(-1, 5)
+            boxes[:, 0] = label
+            shutil.copy(path, directory / f"images/{part}-{path.name}")
+            np.savetxt(directory / f"labels/{part}-{path.stem}.txt", boxes, "%.6g")
 
 
 def _write_classes(directory: Path, pictures: Any, labels: Any) -> None:
