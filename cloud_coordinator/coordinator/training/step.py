@@ -49,6 +49,7 @@ from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.recipe import LABELED_PICTURE_WEIGHT, recipe_of
 from fleetfed.shared.model.step import step_rms
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.patch.delta import PatchResult, make_patch, rms
@@ -299,7 +300,11 @@ class _Stages:
         """Return FedAvg's mean: the sum of the weighted updates, divided by the total weight. It may be a sketch."""
         if robust:
             return robust.mean(self._scheme.grid)
-        return mean_delta(summed.values, self._scheme.grid, weight=summed.meta.weight)
+        weight = summed.meta.weight
+        # A round in which no device has a label only lowers scores, so a full step would unlearn the objects.
+        if recipe_of(self._card).weighs_labels and weight == summed.meta.count and self._scheme.grid.weight_cap > 1:
+            weight *= LABELED_PICTURE_WEIGHT
+        return mean_delta(summed.values, self._scheme.grid, weight=weight)
 
     def damp(self, mean: Vector, summed: UsableSum) -> Vector:
         """Expand the mean to full size, and shrink it if the noise of its sketch would outweigh its progress."""

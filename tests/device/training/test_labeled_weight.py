@@ -177,3 +177,9 @@ def test_a_site_stands_out_only_among_sites_with_labels(other_weight: int, stand
     for name in ("hall", "yard"):
         total.add(name, site_sum(3, other_weight, 1))
     assert (total.relative_norms()["cones"] > SUM_OUTLIER_NORM_TO_MEDIAN_RATIO) is stands_out
+
+
+def test_a_round_without_any_label_takes_a_small_step() -> None:
+    start, idle = model("yolo", "red"), [robot(8)] * 2
+    damped, full = (change(start, run(start, idle, weight_cap=cap)) for cap in (1000, 1))
+    assert np.linalg.norm(full) / np.linalg.norm(damped) == pytest.approx(LABELED_PICTURE_WEIGHT, rel=0.1)
