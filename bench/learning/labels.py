@@ -1,6 +1,6 @@
 """Measure what few labels can do for README's int8 digit reader, and which kinds of labels do harm.
 
-Five simulated devices train for 30 rounds. A plain runtime scores the last version's written-back file on 397 other
+Five simulated devices train for 30 rounds, with default settings. A plain runtime scores the last version's written-back file on 397 other
 pictures, so no release gate protects a row. The limits are the original file, and a fleet with all 800 labels.
 
     python -m bench.learning.labels
@@ -35,20 +35,19 @@ class Row:
     title: str
     labels: int = 20
     source: Literal["random", "mistakes", "answers"] = "random"
-    rehearses: bool = True
-    epochs: int = 8
+    rehearses: bool = False
     devices: int = 5
     shift: int = 1
 
 
 ROWS: Final = (
     Row("20 random labels a device"),
-    Row("All 160 labels a device", labels=160, epochs=1),
-    Row("20 random labels, one epoch, only blends", rehearses=False, epochs=1),
+    Row("All 160 labels a device", labels=160),
+    Row("20 random labels, real examples and eight epochs", rehearses=True),
     Row("The model's own answers", source="answers"),
     Row("50 random labels in one place", labels=50, devices=1),
     Row("Not shifted: 20 random labels", shift=0),
-    Row("Not shifted: only mistakes, only blends", source="mistakes", rehearses=False, shift=0),
+    Row("Not shifted: only mistakes", source="mistakes", shift=0),
 )
 
 
@@ -81,10 +80,12 @@ def measure(row: Row, seed: int) -> tuple[float, float]:
         chosen = rng.permutation(seen)[: row.labels]
         data.append((pictures[chosen], labels[chosen]))
 
-    model = fleetfed.build(ORIGINAL, examples=unshifted[_REHEARSED_PICTURES], rehearse=row.rehearses)
+    examples = unshifted[_REHEARSED_PICTURES] if row.rehearses else None
+    model = fleetfed.build(ORIGINAL, examples=examples, rehearse=row.rehearses)
+    epochs = 8 if row.rehearses else None
     mode = "secure" if row.devices > 1 else "plain"
     run = fleetfed.simulate(
-        model, data, ROUNDS, mode=mode, epochs=row.epochs, seed=seed, allow_low_score=True, progress=False
+        model, data, ROUNDS, mode=mode, epochs=epochs, seed=seed, allow_low_score=True, progress=False
     )
     trained_answers = answers(run.to_tflite(), pictures[_TEST_PICTURES])
     expected = truth[_TEST_PICTURES]

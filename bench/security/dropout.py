@@ -1,8 +1,9 @@
 """What the sums of a site show about a device that misses one round.
 
 Six simulated devices train for 19 rounds. In every third round, another device is left out of the sum. One fleet trains
-`digits` from random weights, with 150 non-IID examples a device. The other tunes README's int8 digit reader with
-rehearsal examples, 20 labels a device and eight epochs. Both use the default momentum, and hold out no examples.
+`digits` from random weights, with 150 non-IID examples a device. Another tunes README's int8 digit reader with
+rehearsal examples, 20 labels a device and eight epochs. Both use the default momentum. A third tunes that reader with
+default settings. No fleet holds examples out.
 
 Each estimate of the absent device's update uses only the rounds' means. It is scored in three ways:
 
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 import argparse
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -56,8 +57,8 @@ class Round:
     mean: Array
 
 
-def random_weights(seed: int) -> tuple[Run, Data, int]:
-    """Return the first fleet's model, data and epochs."""
+def random_weights(seed: int) -> tuple[Run, Data, dict[str, Any]]:
+    """Return the first fleet's model, data and settings."""
     digits = load_digits()
     rng = np.random.default_rng(seed)
     unused = np.ones(len(digits.target))
@@ -67,20 +68,22 @@ def random_weights(seed: int) -> tuple[Run, Data, int]:
         chosen = rng.choice(len(odds), 150, replace=False, p=odds / odds.sum())
         unused[chosen] = 0
         data[device] = digits.images[chosen, ..., None] / 16, digits.target[chosen]
-    return as_run("digits", seed=seed), data, 1
+    return as_run("digits", seed=seed), data, {"server": "nesterov"}
 
 
-def deployed_model(seed: int) -> tuple[Run, Data, int]:
-    """Return the second fleet's model, data and epochs."""
+def deployed_model(seed: int, *, rehearses: bool) -> tuple[Run, Data, dict[str, Any]]:
+    """Return another fleet's model, data and settings."""
     digits = load_digits()
     pictures = np.rint(digits.images[..., None] * 255 / 16).astype(np.uint8)
     shifted = np.roll(pictures, 1, axis=2)
     chosen = np.random.default_rng(seed).choice(np.arange(600, 1400), (len(DEVICES), 20), replace=False)
     data = {device: (shifted[own], digits.target[own]) for device, own in zip(DEVICES, chosen, strict=True)}
-    return fleetfed.build(ORIGINAL, examples=pictures[:64], rehearse=True), data, 8
+    if not rehearses:
+        return fleetfed.build(ORIGINAL), data, {}
+    return fleetfed.build(ORIGINAL, examples=pictures[:64], rehearse=True), data, {"server": "nesterov", "epochs": 8}
 
 
-def train(run: Run, data: Data, epochs: int, seed: int) -> list[Round]:
+def train(run: Run, data: Data, settings: dict[str, Any], seed: int) -> list[Round]:
     """Train one round at a time, to keep every version."""
     rounds: list[Round] = []
 
@@ -91,7 +94,7 @@ def train(run: Run, data: Data, epochs: int, seed: int) -> list[Round]:
         rounds.append(Round(start, counted, mean))
         return mean
 
-    settings: dict[str, Any] = {"server": "nesterov", "holdout": 0, "cooldown": 0, "epochs": epochs, "seed": seed}
+    settings = settings | {"holdout": 0, "cooldown": 0, "seed": seed}
     for _ in range(ROUNDS):
         run = fleetfed.simulate(run, data, 1, combine=partial(average, run), progress=False, **settings)
     return rounds
@@ -142,11 +145,16 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     seeds = parser.parse_args().seeds
     warnings.filterwarnings("ignore", ".* was imported")
-    for title, make_fleet in (("Random weights", random_weights), ("A deployed model", deployed_model)):
+    fleets: dict[str, Callable[[int], tuple[Run, Data, dict[str, Any]]]] = {
+        "Random weights": random_weights,
+        "Deployed, with examples": partial(deployed_model, rehearses=True),
+        "Deployed, by default": partial(deployed_model, rehearses=False),
+    }
+    for title, make_fleet in fleets.items():
         scores: dict[str, list[tuple[float, float, float]]] = {}
         for seed in seeds:
-            start, data, epochs = make_fleet(seed)
-            rounds = train(start, data, epochs, seed)
+            start, data, settings = make_fleet(seed)
+            rounds = train(start, data, settings, seed)
             for index, device in ABSENT.items():
                 for name, estimate, update in estimates(rounds, index):
                     scores.setdefault(name, []).append(score(rounds[index].start, data, device, estimate, update))
