@@ -87,7 +87,7 @@ def _describe_forgetting(card: ModelCard) -> str:
     if card.blends is not None:
         return (
             "Devices rehearse blends of their own examples, so that the model keeps most of the classes that they do "
-            "not see. Real examples keep more, and let it learn faster: --examples and --rehearse."
+            "not see. Real examples can keep more: --examples and --rehearse."
         )
     if not card.can_rehearse:
         return "The model can forget inputs that the devices do not see, and their scores do not show that."

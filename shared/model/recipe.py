@@ -95,13 +95,9 @@ class Recipe:
 
     def describe(self) -> dict[str, str]:
         """Return the columns of this row, for display."""
-        training = OptimizerSettings().for_round(1, self.optimizer)
-        name = "SGD" if training.optimizer is Optimizer.SGD else training.optimizer.capitalize()
-        optimizer = f"{name} at {'a measured rate' if self.measures_rate else f'{training.learning_rate:g}'}"
-        if training.epsilon != Training().epsilon:
-            optimizer += f", epsilon {training.epsilon:g}"
+        optimizer = "Adam at a measured rate" if self.measures_rate else _describe(self.optimizer)
         if self.one_layer and not self.measures_rate:
-            optimizer += f"; {self.one_layer.learning_rate:g} for one layer"
+            optimizer += f"; for one layer, {_describe(self.one_layer)}"
         return {
             "optimizer": optimizer,
             "steps": f"at least {MIN_PACED_STEPS}" if self.is_paced else "one epoch",
@@ -109,6 +105,13 @@ class Recipe:
             "server_optimizer": "momentum" if self.has_momentum else "FedAvg",
             "a_tie_is_released": "yes" if self.releases_ties else "no",
         }
+
+
+def _describe(optimizer: OptimizerSettings | None) -> str:
+    training = OptimizerSettings().for_round(1, optimizer)
+    name = "SGD" if training.optimizer is Optimizer.SGD else training.optimizer.capitalize()
+    epsilon = f" with epsilon {training.epsilon:g}" if training.epsilon != Training().epsilon else ""
+    return f"{name} at {training.learning_rate:g}{epsilon}"
 
 
 def _adam(rate: float, epsilon: float | None = None) -> OptimizerSettings:

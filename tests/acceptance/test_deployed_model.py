@@ -41,8 +41,8 @@ def test_unchanged_application_answers_better_and_gets_the_original_back_after_a
     pi = machines("raspberrypi.local")
     guide = Guide(TUTORIAL, laptop=[laptop], pi=[pi])
     guide.follow("Train on a real device")
-    # So few pictures are learned within ten rounds. The gate may then keep that release against all later versions.
-    pi.wait(f"grep -E 'version.: ([5-9]|[1-3][0-9])' {RELEASE}/model.json")
+    # So few pictures are learned in one round. The gate may then keep that release against all later versions.
+    pi.wait(f"grep -E 'version.: ([2-9]|1[01])' {RELEASE}/model.json")
     after = accuracy(guide.follow("Run the application"))
     print(f"The application's accuracy on unseen pictures: {before:.3f} before, {after:.3f} after.")
     assert after > before + 0.2

@@ -32,7 +32,7 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     names = [f"--class-name=d{each}" for each in range(10)]
     code, said = call(capsys, "model", "build", "deployed.tflite", "--input-unit", "ink", *names)
     assert (code, said["classes"]) == (0, 10)
-    assert "Adam at a rate of 0.0001" in said["notes"][0]
+    assert "weights in 3 layers learn" in said["notes"][0]
     assert call(capsys, "model", "export", said["model"], "--trainable", "--out", "current.tflite")[0] == 0
     code, said = call(capsys, "model", "build", "current.tflite", "--add-classes", 1, "--name", "more")
     card = ModelCard.decode(Path(said["card"]).read_bytes())

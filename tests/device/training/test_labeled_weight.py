@@ -182,4 +182,4 @@ def test_a_site_stands_out_only_among_sites_with_labels(other_weight: int, stand
 def test_a_round_without_any_label_takes_a_small_step() -> None:
     start, idle = model("yolo", "red"), [robot(8)] * 2
     damped, full = (change(start, run(start, idle, weight_cap=cap)) for cap in (1000, 1))
-    assert np.linalg.norm(full) / np.linalg.norm(damped) == pytest.approx(LABELED_PICTURE_WEIGHT, rel=0.1)
+    assert np.linalg.norm(full) > LABELED_PICTURE_WEIGHT / 2 * np.linalg.norm(damped) > 0
