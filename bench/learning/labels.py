@@ -1,7 +1,8 @@
 """Measure what few labels can do for README's int8 digit reader, and which kinds of labels do harm.
 
-Five simulated devices train for 30 rounds, with default settings. A plain runtime scores the last version's written-back file on 397 other
-pictures, so no release gate protects a row. The limits are the original file, and a fleet with all 800 labels.
+Five simulated devices train for 30 rounds, with default settings. A plain runtime scores the last version's
+written-back file on 397 other pictures, so no release gate protects a row.
+The limits are the original file, and a fleet with all 800 labels.
 
     python -m bench.learning.labels
     python -m bench.learning.labels --seeds 1

@@ -48,7 +48,7 @@ class Condition(NamedTuple):
 
 
 class ShiftedTask(NamedTuple):
-    """A deployed file, its two conditions, and the classes of a fleet that sees only a few. The first is the rare one."""
+    """A deployed file, its two conditions, and the classes of a fleet that sees only a few. The first is rare."""
 
     file: Path
     old: Condition

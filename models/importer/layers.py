@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, Network, Node
 from fleetfed.shared.model import start
-from fleetfed.shared.model.start import Start, guess_start
+from fleetfed.shared.model.start import Source, Start, guess_start
 from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, filter_gains
 
 _LSTM_GATES: Final = ("input", "forget", "cell", "output")
@@ -170,5 +170,5 @@ def start_of_network(network: Network) -> Start:
             continue
         bias = network.values(layer.weights.get(BIAS_ROLE, ABSENT_TENSOR))
         kernel = kernel if KERNEL_ROLE in layer.weights else kernel.T
-        judged.append(start.Layer(kernel, bias if bias is not None and bias.any() else None, is_converted=True))
+        judged.append(start.Layer(kernel, bias if bias is not None and bias.any() else None, source=Source.CONVERTER))
     return guess_start([*judged[:-1], *(head._replace(is_head=True) for head in judged[-1:])])

@@ -192,7 +192,7 @@ def without_recipe(card: ModelCard) -> ModelCard:
 def recipe_of(card: ModelCard) -> Recipe:
     """Return the recipe of a built model. It keeps the optimizer and the rehearsal with which it was built."""
     row = choose_recipe(without_recipe(card), has_examples=card.rehearsal is not None)
-    if row.rehearsal is Rehearsed.BLENDS and card.blends is None:
+    if row.rehearsal is Rehearsed.BLENDS and (card.blends is None or (card.always_live and card.statistics)):
         row = replace(row, rehearsal=Rehearsed.NOTHING, is_paced=False)
     return replace(row, optimizer=card.optimizer, is_paced=row.is_paced and card.follows_recipe)
 

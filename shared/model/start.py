@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Iterable, Sequence
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -46,6 +46,18 @@ class Start(StrEnum):
         return cls(text) if text else None
 
 
+class Source(Enum):
+    """Where a layer comes from."""
+
+    KERAS = auto()
+    PYTORCH = auto()
+    CONVERTER = auto()
+    UNKNOWN = auto()
+
+
+_SOURCE_BY_KERNEL_ROLE: Final = {"kernel": Source.KERAS, "weight": Source.PYTORCH, "any": Source.UNKNOWN}
+
+
 class Layer(NamedTuple):
     """The weights of one layer that can show training.
 
@@ -53,13 +65,18 @@ class Layer(NamedTuple):
         kernel: shape (outputs, ..., inputs); None if the bias alone decides.
         bias: a bias, or another vector that starts at a constant; None if the layer has none.
         is_head: whether it may be an output layer.
-        is_converted: whether a converter may have scaled and rounded it.
+        source: where it comes from, which decides the initializers that it may have.
     """
 
     kernel: NDArray[Any] | None
     bias: NDArray[Any] | None
     is_head: bool = False
-    is_converted: bool = False
+    source: Source = Source.UNKNOWN
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether a converter may have scaled and rounded it."""
+        return self.source is Source.CONVERTER
 
 
 def guess_start(layers: Sequence[Layer]) -> Start:
@@ -68,8 +85,10 @@ def guess_start(layers: Sequence[Layer]) -> Start:
     A custom initializer is noticed only if biases start at a constant. If no layer is known to be the head, the whole
     model must look new.
     """
-    biases = [layer.bias for layer in layers if layer.bias is not None]
     heads = [layer for layer in layers if layer.is_head]
+    heads = list(filter(_can_tell, [layer for layer in heads if layer.bias is not None] or heads))
+    layers = list(filter(_can_tell, layers))
+    biases = [layer.bias for layer in layers if layer.bias is not None]
     telling = [layer for layer in layers if layer.bias is not None] or layers
     has_new_head = any(map(_is_new, heads)) if heads else bool(layers) and all(map(_is_new, telling))
     if not (has_new_head or (biases and all(map(_is_constant, biases)))):
@@ -82,7 +101,7 @@ def guess_start(layers: Sequence[Layer]) -> Start:
 
 def has_trained_bias(layers: Iterable[Layer]) -> bool:
     """Return whether a layer of a source model has a bias, and has left its initial values."""
-    return any(not (layer.is_converted or layer.bias is None or _is_new(layer)) for layer in layers)
+    return any(not (layer.is_converted or layer.bias is None or _is_new(layer)) for layer in filter(_can_tell, layers))
 
 
 def layers_of(tensors: Iterable[tuple[str, NDArray[Any]]], widths: Collection[int], *, is_named: bool) -> list[Layer]:
@@ -98,21 +117,28 @@ def layers_of(tensors: Iterable[tuple[str, NDArray[Any]]], widths: Collection[in
     for name, values in tensors:
         layer, _, role = name.partition("~")[0].replace(".", "/").rpartition("/")
         if not is_named:
-            role = role if role in _BIAS_ROLES else "weight" if values.ndim > 1 else "bias"
+            role = role if role in (*_BIAS_ROLES, "weight") and "." in name else "any" if values.ndim > 1 else "bias"
             if _UNNAMED_ARRAY_PATTERN.fullmatch(name):
                 layer = str(int(layer) - (role == "bias"))
-        if role in ("kernel", "weight") and values.ndim > 1:
-            kernels[layer] = role, values
+        if role in _SOURCE_BY_KERNEL_ROLE and values.ndim > 1:
+            kernels[layer] = _SOURCE_BY_KERNEL_ROLE[role], values
         elif role.endswith(_BIAS_ROLES):
             biases.append((layer, role, values))
     layers = []
     for layer, role, bias in biases:
-        kernel_role, kernel = kernels.pop(layer, ("", bias))
+        source, kernel = kernels.pop(layer, (Source.KERAS, bias))
         # Keras starts every bias at a constant, so only PyTorch's kernel has something to add.
-        is_telling = kernel_role == "weight" and len(kernel) == bias.size
+        is_telling = source is not Source.KERAS and len(kernel) == bias.size
         layers.append(Layer(kernel if is_telling else None, bias, bias.size in widths and not role.endswith("mean")))
-    unbiased = (np.moveaxis(kernel, -1, 0) if role == "kernel" else kernel for role, kernel in kernels.values())
-    return layers + [Layer(kernel, None, len(kernel) in widths) for kernel in unbiased]
+    for source, values in kernels.values():
+        kernel = np.moveaxis(values, -1, 0) if source is Source.KERAS else values
+        layers.append(Layer(kernel, None, len(kernel) in widths, source))
+    return layers
+
+
+def _can_tell(layer: Layer) -> bool:
+    """Return False for a single bias that may be trained, or a constant such as the log odds of a rare class."""
+    return layer.bias is None or layer.bias.size > 1 or _is_new(layer)
 
 
 def _is_new(layer: Layer) -> bool:
@@ -134,13 +160,18 @@ def _is_new(layer: Layer) -> bool:
     fits_pytorch = fits(1 / (3 * fan_in), _UNIFORM_PEAK_TO_RMS_RATIO)
     if bias is not None:
         return fits_pytorch and np.abs(bias).max() * math.sqrt(fan_in) <= 1 + error
+    glorot_variance = 2 / (fan_in + fan_out)
+    if not layer.is_converted:
+        # A small trained kernel would fit one of many initializers by chance, so only the default counts.
+        fits_keras = layer.source is not Source.PYTORCH and fits(glorot_variance, _UNIFORM_PEAK_TO_RMS_RATIO)
+        return not peak or fits_keras or (fits_pytorch and layer.source is not Source.KERAS)
     # Glorot's, He's and LeCun's initializers, each uniform and normal.
     fits_keras = any(
         fits(variance, peak_ratio)
-        for variance in (2 / (fan_in + fan_out), 2 / fan_in, 1 / fan_in)
+        for variance in (glorot_variance, 2 / fan_in, 1 / fan_in)
         for peak_ratio in (_UNIFORM_PEAK_TO_RMS_RATIO, _TRUNCATED_NORMAL_PEAK_TO_RMS_RATIO)
     )
-    return fits_pytorch or fits_keras or not peak or (layer.is_converted and _is_uniform(layer))
+    return not peak or fits_keras or fits_pytorch or _is_uniform(layer)
 
 
 def _is_uniform(layer: Layer) -> bool:

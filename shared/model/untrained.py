@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.recipe import start_of
-from fleetfed.shared.model.start import Layer, Start, guess_start, layers_of
+from fleetfed.shared.model.start import Layer, Source, Start, guess_start, layers_of
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, differs_from_import
 
@@ -55,7 +55,7 @@ def _imported_layers(tensors: dict[str, NDArray[np.float32]], widths: set[int]) 
             peaks = np.maximum(np.abs(kernel).max(tuple(range(1, kernel.ndim)), keepdims=True), 1e-30)
             restored = kernel * np.exp2(np.floor(np.log2(1.01 / math.sqrt(kernel[0].size) / peaks)))
             bias = tensors.get(name.removesuffix(KERNEL_ROLE) + BIAS_ROLE)
-            layers.append(Layer(restored, bias, len(kernel) in widths, is_converted=True))
+            layers.append(Layer(restored, bias, len(kernel) in widths, Source.CONVERTER))
     return layers
 
 

@@ -124,13 +124,14 @@ def _known_builds(versions: Versions, source: SourceModel) -> Iterator[SourceMod
             file, encoded = versions.blobs.get(latest.file), versions.blobs.get(latest.card)
             yield SourceModel(file=file, card=versions.card(latest), encoded_card=encoded)
     # The policy has only digests, and an older version's file may be gone. So this card is guessed.
-    card = replace(without_recipe(source.card), arrived_trained=not source.card.arrived_trained)
-    card = with_recipe(card, choose_recipe(card)) if card.inputs else card
-    digest = publishable_card(card.encode()).ref.digest
+    flipped = replace(without_recipe(source.card), arrived_trained=not source.card.arrived_trained)
     policy = versions.policy()
-    was_used = any(record.card_ref.digest == digest for record in versions.recent)
-    if policy.allows_card(digest) and (was_used or policy.other_cards is OtherCards.NONE):
-        yield replace(source, card=card, encoded_card=card.encode())
+    # Named tensors, and the builds of earlier releases, have no recipe's optimizer.
+    for card in (flipped, with_recipe(flipped, choose_recipe(flipped))):
+        digest = publishable_card(card.encode()).ref.digest
+        was_used = any(record.card_ref.digest == digest for record in versions.recent)
+        if policy.allows_card(digest) and (was_used or policy.other_cards is OtherCards.NONE):
+            yield replace(source, card=card, encoded_card=card.encode())
 
 
 def of_fleet(versions: Versions, source: SourceModel, parent: int, now: Milliseconds) -> VersionRecord:

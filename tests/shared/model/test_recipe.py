@@ -12,7 +12,7 @@ from fleetfed.models.export.graph import Operator
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.recipe import Rehearsed, recipe_of, start_of
-from fleetfed.shared.model.start import Layer, Start, guess_start, layers_of
+from fleetfed.shared.model.start import Layer, Source, Start, guess_start, layers_of
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.messages import Optimizer
 
@@ -121,7 +121,34 @@ def test_the_same_weights_start_alike_in_their_framework_and_converted(make, bas
     layers = make("base", 64, 32, is_trained=base), make("head", 32, 10, is_trained=head)
     assert guess_start(layers_of((layers[0] | layers[1]).items(), {10}, is_named=True)) is start
     converted = [
-        Layer(kernel.T if make is keras_layer else kernel, bias if bias.any() else None, len(bias) == 10, True)
+        Layer(
+            kernel.T if make is keras_layer else kernel, bias if bias.any() else None, len(bias) == 10, Source.CONVERTER
+        )
         for kernel, bias in (layer.values() for layer in layers)
     ]
     assert guess_start(converted) is start
+
+
+@pytest.mark.parametrize("outputs", [2, 4])
+@pytest.mark.parametrize("growth", [1.2, 1.5, 2, 2.5])
+def test_a_small_head_without_a_bias_is_trained_once_it_leaves_its_own_frameworks_range(outputs, growth):
+    kernel = np.linspace(-growth, growth, outputs * 32).reshape(outputs, 32) / np.sqrt(32)
+    tensors = pytorch_layer("base", 20, 32, is_trained=True) | {"head.weight": kernel}
+    assert guess_start(layers_of(tensors.items(), {outputs}, is_named=True)) is Start.TRAINED
+
+
+def test_a_depthwise_kernel_is_not_the_head_of_a_model_with_one_output():
+    depthwise = RNG.uniform(-1, 1, (3, 3, 16, 1)) * np.sqrt(6 / (9 * 17))
+    tensors = {
+        "depthwise/kernel": depthwise,
+        "norm/beta": RNG.normal(size=16),
+        **keras_layer("head", 16, 1, is_trained=True),
+    }
+    assert guess_start(layers_of(tensors.items(), {1}, is_named=True)) is Start.TRAINED
+
+
+@pytest.mark.parametrize(("is_trained", "start"), [(False, Start.RANDOM), (True, Start.TRAINED)])
+def test_the_other_layers_decide_if_a_single_bias_may_be_a_constant(is_trained, start):
+    tensors = keras_layer("base", 20, 32, is_trained=is_trained) | keras_layer("head", 32, 1, is_trained=is_trained)
+    tensors["head/bias"] = np.array([np.log(0.01)])
+    assert guess_start(layers_of(tensors.items(), {1}, is_named=True)) is start

@@ -1,4 +1,4 @@
-"""The loss of a paced classifier, which imported files, Keras models and PyTorch modules each compute in their own way."""
+"""The loss of a paced classifier, which imported files, Keras models and PyTorch modules each compute."""
 
 import numpy as np
 import pytest
