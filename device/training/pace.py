@@ -23,9 +23,9 @@ _LOGIT_CHANGE_PER_STEP: Final = 0.4
 _PROBING_RATE: Final = 1e-5
 _WARM_UP_FRACTION: Final = 0.1
 _OFFSET_AT_FULL_COVERAGE: Final = 8.0
-_MIN_BLEND_WEIGHT: Final = 0.2
+_MIN_BLEND_WEIGHT: Final = 0.4
 _BLEND_WEIGHT_FOR_MISSING_CLASSES: Final = 3.0
-_BLEND_WEIGHT_AS_A_MISSING_CLASS: Final = 0.7
+_BLEND_WEIGHT_AS_A_MISSING_CLASS: Final = 1.2
 _SMALLEST_OFFSET: Final = 1e-6
 """An offset of 0 would ask for the plain loss."""
 
