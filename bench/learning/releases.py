@@ -13,7 +13,8 @@ The first three columns are scores on examples that no device has trained on, as
 Heartbeats are scored by F1, digits by accuracy, and rare faults by mean recall, all in percent. Seasons are scored
 after each run of a year, by the percentage of the first release's error that is saved. A rare fault is in 0.5 % of
 the windows. The *weighted* rows set ``class_weight = "balanced"``, which trades accuracy for recall, and are all scored
-by mean recall. With *two teachers*, only two of the ten devices have ventricular beats.
+by mean recall. With *two teachers*, only two of the ten devices have ventricular beats. The *deployed* rows
+start from README's trained file, which paces itself unless the row says *one epoch*.
 
 A run is *bad* if applications end over five points below the better of the other two columns. It is *blocked* if it
 ends with a warning that releases are blocked. For the seasons, each run of the year counts. A run that keeps pausing
@@ -32,6 +33,7 @@ import argparse
 import asyncio
 import logging
 import tempfile
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -44,12 +46,21 @@ from typing import Final
 import numpy as np
 
 from bench.support.release_devices import Versions
-from bench.support.release_events import Event, Phase, Scenario, digits, heartbeats, weighted_heartbeats
+from bench.support.release_events import (
+    Event,
+    Phase,
+    Scenario,
+    deployed_digits,
+    digits,
+    heartbeats,
+    weighted_heartbeats,
+)
 from bench.support.release_fleet import Fleet
 from bench.support.release_sensors import rare_offset, rare_valve_fault, seasons
 
 BAD_LOSS_POINTS: Final = 5
 _MAIN_EVENTS: Final = (Event.NONE, Event.SIGN_FLIP)
+_DEPLOYED_EVENTS: Final = (*_MAIN_EVENTS, Event.WRONG_LABELS, Event.WRONG_UNIT)
 ROWS: Final[dict[str, Callable[[Path, int], Scenario]]] = {
     "air/rare-fault": partial(rare_offset, degrees=20, teachers=3, weighted=False),
     "air-weighted/rare-fault": partial(rare_offset, degrees=10, teachers=9, weighted=True),
@@ -62,6 +73,11 @@ ROWS: Final[dict[str, Callable[[Path, int], Scenario]]] = {
     "digits-50-devices/sign-flip": partial(digits, event=Event.SIGN_FLIP, devices=50),
     **{f"digits-2-classes/{event}": partial(digits, event=event, two_classes=True) for event in _MAIN_EVENTS},
     **{f"digits-5-held-out/{event}": partial(digits, event=event, held_out=5) for event in _MAIN_EVENTS},
+    **{f"deployed/{event}": partial(deployed_digits, event=event) for event in _DEPLOYED_EVENTS},
+    **{
+        f"deployed-one-epoch/{event}": partial(deployed_digits, event=event, is_paced=False)
+        for event in _DEPLOYED_EVENTS
+    },
     "forecaster/seasons": seasons,
 }
 
@@ -137,6 +153,7 @@ def main() -> None:
     if not names:
         parser.error("--rows matches no row. See --help for their names")
     logging.disable()
+    warnings.filterwarnings("ignore", ".* was imported")
     print(f"{'':<28} applications everything   keep  runs  bad  pauses  blocked  found  in error")
     for name in names:
         outcomes = []

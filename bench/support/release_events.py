@@ -12,15 +12,17 @@ from typing import Any, Final
 import numpy as np
 from sklearn.metrics import accuracy_score, balanced_accuracy_score, f1_score
 
-from bench.support import mnist
+from bench.support import mnist, shifted_tasks
 from bench.support.fedavg import Array, Examples
 from bench.support.heartbeats import Heartbeats, untrained_model
 from bench.support.release_devices import DeviceData
-from fleetfed import Run
+from fleetfed import Run, build
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.interpreter import Model
 
 RUN_ROUNDS: Final = 20
+DEPLOYED_ROUNDS: Final = (3, 10)
+"""The rounds of a deployed file before and after the event."""
 DEVICE_EXAMPLES: Final = 400
 DIGIT_CLASSES: Final = 10
 HIGH_LEARNING_RATE: Final = 1.0
@@ -54,7 +56,7 @@ class Phase:
 
 @dataclass(frozen=True)
 class Scenario:
-    """An untrained model and its runs. The first run makes the old release, and the others are scored."""
+    """A model and its runs. The first run makes the old release, and the others are scored."""
 
     start: Run
     phases: Sequence[Phase]
@@ -105,6 +107,20 @@ def digits(
         rows = [next(pools[label]) for label in labels]
         fleet.append((x[rows], y[rows]))
     return _scenario(fleet, _small_digits(source, "test"), accuracy_score, event=event, held_out=held_out, seed=seed)
+
+
+def deployed_digits(source: Path, seed: int, *, event: Event, is_paced: bool = True) -> Scenario:
+    """Give README's int8 file 20 labels of shifted digits on each of ten devices. The score is the accuracy."""
+    task = shifted_tasks.digits(source, source)
+    rows = np.random.default_rng(seed).permutation(len(task.new.pool.y))[:200].reshape(10, -1)
+    fleet: list[Examples] = [(task.new.pool.x[own], task.new.pool.y[own]) for own in rows]
+    scenario = _scenario(fleet, task.new.test, accuracy_score, event=event, held_out=80, seed=seed)
+    start = build(task.file)
+    phases = zip(scenario.phases, DEPLOYED_ROUNDS, strict=True)
+    return Scenario(
+        replace(start, card=replace(start.card, follows_recipe=is_paced)),
+        [replace(phase, settings={"rounds": rounds}) for phase, rounds in phases],
+    )
 
 
 @cache

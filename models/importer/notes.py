@@ -26,7 +26,7 @@ def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard
     elif is_restorable and not card.objects:
         yield BuildAdvice(
             "If the model had batch normalization, the converter has folded it into the weights. About 64 inputs like "
-            "its original training data restore it (--examples), and it then adapts better."
+            "its original training data restore it (--examples)."
         )
     if any(network.tensors[node.input(1)].is_sparse for node in network.nodes if node.input(1) != ABSENT_TENSOR):
         yield (
