@@ -119,7 +119,12 @@ def measure(task: Task, run: Run) -> tuple[float, float, float]:
 def control(task: Task, first: Run, last: Run) -> tuple[float, float, float]:
     """Return the same figures for float32 FedAvg with the participants of these runs."""
     assert first.experiment is not None
-    rounds = [each.round_of(row) for run in (first, last) if (each := run.experiment) for row in each.rows(run.history)]
+    rounds = [
+        each.round_of(row, run.history)
+        for run in (first, last)
+        if (each := run.experiment)
+        for row in each.rows(run.history)
+    ]
     with tempfile.TemporaryDirectory() as directory:
         versions = [weights for weights, _ in fedavg(Devices(first.experiment, Path(directory)), rounds)]
     files = map(first.experiment.initial.file_with, versions[-task.scored :])

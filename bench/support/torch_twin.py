@@ -23,7 +23,7 @@ def load_twin(path: Path) -> Any:
     import torch
     from torch import nn
 
-    class ChannelsLast(nn.Sequential):
+    class ChannelsLast(nn.Sequential):  # type: ignore[misc]
         def forward(self, x: Any) -> Any:
             return super().forward(x.movedim(-1, 1)).movedim(1, -1)
 
