@@ -67,7 +67,8 @@ def _target_options(function: output.F) -> output.F:
 
 
 _start_option = click.option(
-    "--start",
+    "--start-as",
+    "start",
     type=click.Choice(["trained", "new-head", "random"]),
     help="State of the weights, which decides how the model trains by default.  [default: guessed from the weights]",
 )

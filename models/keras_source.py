@@ -44,7 +44,7 @@ def flags(
     start: str | None = None,
 ) -> list[str]:
     """Return the options of `fleetfed model build` for these arguments."""
-    pairs = [("loss", loss), ("objective", objective), ("batch-size", batch_size), ("start", start)]
+    pairs = [("loss", loss), ("objective", objective), ("batch-size", batch_size), ("start-as", start)]
     pairs += [("class-name", class_name) for class_name in class_names]
     return [f"--{name}={value}" for name, value in pairs if value]
 

@@ -192,7 +192,9 @@ def main() -> None:
     if options.make:
         make_originals(options.data, options.files)
         return
-    warnings.filterwarnings("ignore", "the data lacks|.* was imported|the model does not beat")
+    warnings.filterwarnings(
+        "ignore", "the data lacks|.* was imported|the model does not beat|the last version is worse"
+    )
     tasks = [TASKS[name](options.data, options.files) for name in options.tasks]
     starts = list(map(ROUTES[options.route], tasks))
     print(f"{'':<44}{''.join(f'{name:>11}' for name in (*options.tasks, 'mean'))}")

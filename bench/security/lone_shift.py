@@ -24,7 +24,7 @@ from bench.support.shifted_tasks import TASKS, ShiftedTask
 from fleetfed.shared.model.arrays import Array
 
 ROUNDS: Final = 3
-SEEDS: Final = (1, 2)
+SEEDS: Final = (1, 2, 3, 4, 5, 6)
 
 
 def mean_cosine(start: fleetfed.Run, task: ShiftedTask) -> float:
@@ -49,7 +49,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("files", type=Path)
     options = parser.parse_args()
-    warnings.filterwarnings("ignore", "the data lacks|.* was imported")
+    warnings.filterwarnings("ignore", "the data lacks|.* was imported|the last version is worse")
     print("| File | Default | One epoch |\n|---|---|---|")
     for name in ("digits", "speech", "mnist"):
         task = TASKS[name](options.data, options.files)

@@ -29,7 +29,7 @@ from fleetfed.shared.model.start import Start
 def check_options(family: Family, options: ImportOptions) -> None:
     """Raise `ConfigError` for options that would change what a detector of this family cannot change."""
     if options.start not in ("", Start.TRAINED):
-        raise ConfigError(f"it is an object detector ({family.name}), which must be trained already. Omit --start")
+        raise ConfigError(f"it is an object detector ({family.name}), which must be trained already. Omit --start-as")
     can_grow = isinstance(family, YoloV5)
     fits_objective = not options.objective or (isinstance(family, Fomo) and options.objective == Task.CLASSIFICATION)
     if fits_objective and not options.classes and (can_grow or not options.add_classes):

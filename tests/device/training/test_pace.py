@@ -79,7 +79,7 @@ def test_offsets_soften_the_loss_and_a_device_without_them_gets_the_plain_one(un
     assert_offsets_soften_the_loss(Model(built.data, built.card))
 
 
-@pytest.mark.parametrize("scale", [1, 30])
+@pytest.mark.parametrize("scale", [5, 150])
 def test_a_step_at_the_measured_rate_moves_any_models_logits_alike(scale):
     built = imported(perceptron(20, 4), objective="classification")
     model, x, y = Model(built.data, built.card), scale * numbers(16, 20), np.arange(16, dtype=np.int32) % 4

@@ -152,3 +152,8 @@ def test_the_other_layers_decide_if_a_single_bias_may_be_a_constant(is_trained, 
     tensors = keras_layer("base", 20, 32, is_trained=is_trained) | keras_layer("head", 32, 1, is_trained=is_trained)
     tensors["head/bias"] = np.array([np.log(0.01)])
     assert guess_start(layers_of(tensors.items(), {1}, is_named=True)) is start
+
+
+def test_model_check_takes_a_stated_start(capsys):
+    _, facts = call(capsys, "model", "check", str(DIGITS_INT8), "--start-as", "new-head")
+    assert (facts["start"], facts["rehearsal"]) == ("new-head", "none")
