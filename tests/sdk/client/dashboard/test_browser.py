@@ -117,6 +117,8 @@ async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     await expect(versions.first.locator(".tag").first).to_have_text("training")
     await expect(versions.nth(1).locator(".tag").first).to_have_text("released")
     releases = page.locator("#releases")
+    # A change of this count would replace the button between the two clicks.
+    await expect(releases).to_contain_text("Version 2: received by 3 of 3 devices")
     await releases.get_by_role("button", name="Roll back the release").click()
     await releases.get_by_role("button", name="Roll back to release 1?").click()
     await expect(releases).to_contain_text("Version 1 is released")
