@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from fleetfed_testing.deployed import changed, imported, perceptron
+from fleetfed_testing.deployed import imported, perceptron
 
 import fleetfed
 from fleetfed.cli.app import run
@@ -57,8 +57,11 @@ def keras_file():
 @pytest.fixture
 def built_file():
     """A trainable file with an untrained regression, for batches of 8."""
-    built = imported(perceptron(3, 1), objective="regression", batch_size=8)
-    return fleetfed.Run(model=changed(built, np.zeros_like), card=built.card).save("net.tflite")
+    graph = perceptron(3, 1)
+    for tensor in graph.body.operators[0].inputs[1:]:
+        graph.make_constant(tensor, np.zeros(graph.body.tensors[tensor].shape, np.float32))
+    built = imported(graph, objective="regression", batch_size=8)
+    return fleetfed.Run(model=built.data, card=built.card).save("net.tflite")
 
 
 @pytest.mark.tensorflow

@@ -1,4 +1,4 @@
-"""An object detector's weight counts the pictures with a label, so that one device can teach the fleet."""
+"""Covers an object detector's weight, which counts the pictures with a label, so that one device can teach."""
 
 from __future__ import annotations
 
