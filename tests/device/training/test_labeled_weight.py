@@ -138,6 +138,7 @@ def test_with_dp_all_devices_weigh_the_same_and_train_one_epoch(train: Train) ->
 
 @pytest.mark.parametrize("mode", ["secure", "plain"])
 @pytest.mark.parametrize("pictures", [8, 80])
+@pytest.mark.long
 def test_a_lone_robot_counts_in_every_round_without_a_warning(mode: str, pictures: int) -> None:
     fleet = [robot(pictures, labeled=pictures), idle_robot(), idle_robot()]
     result = run(model("yolo", "red"), fleet, 3, mode=mode)
@@ -146,6 +147,7 @@ def test_a_lone_robot_counts_in_every_round_without_a_warning(mode: str, picture
 
 
 @pytest.mark.parametrize("mode", ["secure", "plain"])
+@pytest.mark.long
 def test_a_robot_that_follows_rounds_without_labels_is_not_clipped(mode: str) -> None:
     start = model("yolo", "red")
     idle, fleet = [idle_robot()] * 3, [robot(16, labeled=16), idle_robot(), idle_robot()]
@@ -155,6 +157,7 @@ def test_a_robot_that_follows_rounds_without_labels_is_not_clipped(mode: str) ->
     assert late @ first > 0.8 * first @ first
 
 
+@pytest.mark.long
 def test_a_robot_without_labels_does_not_ask_for_wider_clips() -> None:
     start = model("yolo", "red")
     early, late = (run(start, [idle_robot()] * 2, rounds).clips for rounds in (1, 3))
