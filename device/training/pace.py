@@ -47,8 +47,8 @@ class Pace:
         is_present = np.isin(np.arange(output.classes), labels)
         self._is_missing = ~is_present
         self.coverage = int(is_present.sum()) / min(output.classes, len(labels)) if len(labels) else 1.0
-        # A head start keeps the labels from pushing the missing classes down. If a device has nearly all classes, those
-        # that it lacks are rare, and need more help.
+        # The offset keeps the labels from lowering the logits of missing classes. If a device has nearly all classes,
+        # those that it lacks are rare, and need a larger one.
         offsets = _OFFSET_AT_FULL_COVERAGE * self.coverage * is_present
         self.offsets = ((np.diff(offsets) if output.is_binary else offsets) + _SMALLEST_OFFSET).astype(np.float32)
 
@@ -71,7 +71,7 @@ def measure_rate(model: Model, optimizer: Optimizer, x: Array, y: Array, w: Arra
     model.train_epoch(x, y, optimizer=replace(optimizer, lr=_PROBING_RATE), order=np.arange(len(y)), w=w)
     slopes = (_by_class(output, logits_of(output, model.infer(x, chunk=1))) - before) / _PROBING_RATE
     model.set_weights(weights)
-    # Classes that are out of the question count for little.
+    # Weight each class by its softened probability, so that unlikely classes count for little.
     shares = _softmax(before / DISTILLATION_TEMPERATURE)
     slopes -= (shares * slopes).sum(axis=1, keepdims=True)
     slope = float(np.sqrt((shares * slopes**2).sum(axis=1).mean()))

@@ -147,7 +147,7 @@ class Trained:
         holdout_baseline, comparison, profile, counts, release_counts, original_counts: The analytics, filled in by
             the device.
         weight: The update's weight, filled in by the device. If it is 0, ``examples`` is used.
-        full_weight: The same for the weight before any compensation or reduction.
+        full_weight: The weight before any compensation or reduction, filled in by the device.
     """
 
     delta: Floats

@@ -137,7 +137,7 @@ def layers_of(tensors: Iterable[tuple[str, NDArray[Any]]], widths: Collection[in
 
 
 def _can_tell(layer: Layer) -> bool:
-    """Return False for a single bias that may be trained, or a constant such as the log odds of a rare class."""
+    """Return whether a layer can show training. A single bias may just be the log odds of a rare class."""
     return layer.bias is None or layer.bias.size > 1 or _is_new(layer)
 
 
@@ -187,7 +187,7 @@ def _peak_and_rms(kernel: NDArray[Any]) -> tuple[float, float]:
 
 
 def _is_constant(values: NDArray[Any]) -> bool:
-    """Return whether values are as a bias starts. An LSTM's has zeros and ones. A single value must be zero."""
+    """Return whether a bias has initial values. An LSTM's has zeros and ones. A single value must be zero."""
     if values.size == 1:
         return not values.any()
     return bool(values.min() == values.max() or np.isin(values, (0, 1)).all())

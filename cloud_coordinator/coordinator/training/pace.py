@@ -14,7 +14,7 @@ from fleetfed.shared.wire.messages import Training
 _LOSS_FOR_FULL_PACE: Final = 1.0
 _SLOWEST_PACE: Final = 1 / 16
 _DEFAULT_STATISTICS_ROUNDS: Final = 2
-"""A classifier that paces itself has none. It learns more in these rounds, and forgets less."""
+"""A paced classifier gets none, because it learns faster and forgets less with frozen statistics."""
 
 
 def pace_after(loss: float | None) -> float:
