@@ -101,8 +101,9 @@ def find_mistake(
     card = model.card
     rows = _sample(card, data, _SAMPLE_EXAMPLES)
     # The bytes of a picture have no unit.
-    checks_unit = has_unit and _has_free_unit(card) and not data.pixels and len(rows) >= MIN_EXAMPLES_FOR_UNIT
-    if len(rows) < MIN_CONTRADICTED_EXAMPLES or not (checks_unit or card.is_single_label):
+    checks_unit = has_unit and _has_free_unit(card) and not data.pixels
+    is_small = len(rows) < MIN_EXAMPLES_FOR_UNIT
+    if len(rows) < MIN_CONTRADICTED_EXAMPLES or not (card.is_single_label or (checks_unit and not is_small)):
         return None
     runner = _Runner(model, cancelled)
 
@@ -125,6 +126,9 @@ def find_mistake(
         return Mistake(DataProblem.WRONG_LABELS, relabeling.text, tuple(examples))
 
     labeled_rows, outputs = score(rows)
+    if is_small:
+        losses = _cross_entropies(card.output, outputs[: len(rows)], data.y[rows])
+        checks_unit &= np.count_nonzero(losses[:, 0] > math.log(2)) >= MIN_CONTRADICTED_EXAMPLES
     # A wrong unit comes first, because it can make correct labels look wrong.
     if checks_unit:
         x, y = data.batch(rows)

@@ -20,7 +20,7 @@ from fleetfed.shared.wire.metric import Metric, Score
 
 MIN_CONTRADICTED_EXAMPLES: Final = 10
 MIN_EXAMPLES_FOR_UNIT: Final = 50
-"""With fewer, single examples decide the loss."""
+"""With fewer, single examples decide the loss, unless a classifier doubts `MIN_CONTRADICTED_EXAMPLES` labels."""
 MIN_ACCURACY_TO_FIT: Final = 0.75
 _MAX_ERROR_TO_BASELINE_RATIO_TO_FIT: Final = 0.5
 _MIN_CONTRADICTED_EXAMPLES_PER_CLASS: Final = 3

@@ -88,7 +88,7 @@ def test_wrong_unit_or_order_is_found_with_its_correction(x, correction) -> None
         pytest.param(X, np.zeros_like(Y), id="stuck labels"),
         pytest.param(X, np.random.default_rng(1).permutation(Y), id="random labels"),
         pytest.param(X[:9], (Y[:9] + 1) % 5, id="too few to show wrong labels"),
-        pytest.param(X[:49] / 1000, Y[:49], id="too few to show a unit"),
+        pytest.param(X[:9] / 1000, Y[:9], id="too few to show a unit"),
     ],
 )
 def test_low_score_without_a_correction_is_no_mistake(x, y) -> None:
@@ -158,3 +158,11 @@ def test_search_gives_up_each_useless_correction_early_and_can_be_cancelled() ->
     assert len(chunks) < 8 * one_pass
     with pytest.raises(TrainingCancelledError):
         found(FIVE, X, Y, cancelled=lambda: True)
+
+
+def test_few_examples_show_a_unit_only_if_ten_of_them_fit_badly() -> None:
+    x, y = class_examples((4, 3, 3, 3, 3))
+    assert found(FIVE, x / 100, y) == (DataProblem.WRONG_UNIT, "all values are multiplied by about 100")
+    assert found(FIVE, x[::2] / 100, y[::2]) is None
+    # Smaller values would soften these two errors, which have nearly all the loss.
+    assert found(FIVE, x * 10, np.concatenate([y[-2:], y[2:]])) is None
