@@ -19,6 +19,8 @@ from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.constant_graph import ConstantGraph
+from fleetfed.shared.model.forward import open_runner
 from fleetfed.shared.model.ordinary import OrdinaryModel, load_error_of_original
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.tensors import map_file
@@ -248,6 +250,8 @@ class CurrentModel:
 
     def _open_signature(self, path: Path) -> Any:
         with path.open("rb"):
+            if graph := ConstantGraph.find(file := map_file(path), "infer"):
+                return open_runner(graph, file, threads=self._threads)
             return make_interpreter(num_threads=self._threads, model_path=str(path)).get_signature_runner("infer")
 
     def _open_written_back(self, path: Path, about: Mapping[str, Any]) -> Any:

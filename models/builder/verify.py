@@ -94,8 +94,9 @@ class _Verification:
         return np.concatenate([piece_values(values, piece).reshape(-1) for piece in self._programs.pieces])
 
     def run(self) -> None:
-        with Model(self._file, self._card) as built:
-            self._compare_evaluation(built)
+        for constants in (False, True):
+            with Model(self._file, self._card, constants=constants) as built:
+                self._compare_evaluation(built)
         with Model(self._file, self._card) as built:
             for count in dict.fromkeys((self._card.batch, -(-self._card.batch // 3))):
                 self._compare_gradients(built, count)

@@ -13,12 +13,15 @@ import numpy as np
 from fleetfed.shared.model.arrays import Array
 
 
-def view(data: bytes | bytearray, offset: int, dtype: str, count: int) -> Array:
+def view(data: bytes | bytearray | memoryview, offset: int, dtype: str, count: int) -> Array:
     """Return ``count`` values at an offset, without a copy. Raise `ValueError` if they are not within ``data``."""
-    end = offset + count * np.dtype(dtype).itemsize
-    if not 0 <= offset <= end <= len(data):
-        raise ValueError(f"it refers to bytes {offset:,} to {end:,}, but has only {len(data):,}")
+    _check_range(data, offset, offset + count * np.dtype(dtype).itemsize)
     return np.frombuffer(data, dtype, count, offset)
+
+
+def _check_range(data: bytes | bytearray | memoryview, start: int, end: int) -> None:
+    if not 0 <= start <= end <= len(data):
+        raise ValueError(f"it refers to bytes {start:,} to {end:,}, but has only {len(data):,}")
 
 
 def address_of(values: Array) -> int:
@@ -30,11 +33,11 @@ def address_of(values: Array) -> int:
 class Table:
     """The table at a position in a buffer. Every method raises `ValueError` if the buffer is corrupt."""
 
-    data: bytes | bytearray
+    data: bytes | bytearray | memoryview
     position: int
 
     @classmethod
-    def root(cls, data: bytes | bytearray, identifier: bytes) -> Table:
+    def root(cls, data: bytes | bytearray | memoryview, identifier: bytes) -> Table:
         """Return the root table of a buffer with this file identifier."""
         if data[4:8] != identifier:
             raise ValueError(f"it does not have the file identifier {identifier.decode()}")
@@ -68,6 +71,19 @@ class Table:
         first = self._follow(self._find(field)) + 4
         return Table(self.data, self._follow(first + 4 * index))
 
+    def entries(self, field: int) -> list[Table]:
+        """Return all tables of a vector."""
+        return [Table(self.data, position) for position in self.positions(field).tolist()]
+
+    def positions(self, field: int) -> Array:
+        """Return the position of each table of a vector."""
+        offsets = self.vector(field, "<u4").astype(np.int64)
+        return offsets + self.references(field).get(field, 0) + 4 + 4 * np.arange(len(offsets))
+
+    def references(self, *fields: int) -> dict[int, int]:
+        """Return the position of the vector or table in each of these fields, unless it is absent."""
+        return {field: self._follow(position) for field in fields if (position := self._find(field))}
+
     def _find(self, field: int) -> int:
         """Return the position of a field, or 0 if it is absent."""
         vtable = self.position - self._read(self.position, "<i4")
@@ -81,4 +97,7 @@ class Table:
         return position + self._read(position, "<u4")
 
     def _read(self, position: int, dtype: str) -> int:
-        return int(view(self.data, position, dtype, 1)[0])
+        """Read an integer whose dtype ends in its kind and size. An array for each would take five times as long."""
+        end = position + int(dtype[-1])
+        _check_range(self.data, position, end)
+        return int.from_bytes(self.data[position:end], "little", signed=dtype[-2] == "i")

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
+from fleetfed.shared.model.forward import FORWARD_SIGNATURES
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Sgd
 from fleetfed.shared.model.ordinary import OrdinaryModel
@@ -48,9 +49,11 @@ def probe(file: Path, card: ModelCard) -> None:
     if card.features:
         calls["base or head"] = lambda model: model.infer(model.after_base(x))
     names = INFERENCE_SIGNATURES if card.signatures == INFERENCE_SIGNATURES else tuple(calls)
-    for name in names:
+    # Applications run the file's own graphs, and so does a model in training.
+    runs = [(name, False) for name in names] + [(name, True) for name in names if name in FORWARD_SIGNATURES]
+    for name, constants in runs:
         # Use a new interpreter for each call, because one keeps the memory of every graph that it has run.
-        with Model(file, card) as model:
+        with Model(file, card, constants=constants) as model:
             try:
                 calls[name](model)
             except (ValueError, RuntimeError, KeyError) as error:
