@@ -3,7 +3,8 @@
 ``B`` is the fixed training batch size, and ``n`` is variable. The default type is float32. The card names the inputs.
 
 - ``infer(inputs [n, ...]) -> scores [n, *output_shape]``; several outputs have their own names
-- ``evaluate(inputs, y, w [n]) -> loss, score``: sums over the examples; ``count`` as well if steps are masked
+- ``evaluate(inputs, y, w [n]) -> loss, score``: sums over the examples; ``count`` as well if steps are masked.
+  An imported classifier also returns the ``scores`` of ``infer``, if they have one axis
 - ``train_sgd(inputs [B, ...], y, w [B], hyperparameters) -> loss`` and ``train_adam``: one step of an optimizer
 - ``get_weights() -> w000, ...`` and ``set_weights(w000, ...) -> parameters`` (a count), in the weight table's order
 - ``get_slots() -> f000, ..., s000, ...`` and ``set_slots``: the optimizer's state for the trained tensors
