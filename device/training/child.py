@@ -142,7 +142,8 @@ def main(channel: int, lifeline: int, trace: int) -> NoReturn:
     faulthandler.register(DUMP_STACK_SIGNAL, trace, all_threads=False)
     # When memory runs out, the kernel kills this process and not the device.
     priority.offer_to_oom_killer(1000)
-    memory.configure_allocator()
+    # A batch of pictures or features has up to a few megabytes.
+    memory.configure_allocator(reuse=True, reused_bytes=2 << 20)
     _Server(socket.socket(fileno=channel)).serve()
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fleetfed.device.training import known_scores
 from fleetfed.device.training.trainer import HeldBackError, TrainingCancelledError, TrainingTask
 from fleetfed.device.training.written_back import written_back
 from fleetfed.shared.aggregate.meta import Comparison
@@ -65,11 +66,15 @@ def compare_served(
 
     def score(name: str, file: Callable[[], bytes]) -> OrdinaryScores | None:
         try:
-            return score_ordinary(OrdinaryModel(file(), card, num_threads=threads), batches(), queries)
+            scores = known_scores.recall(content := file(), card, holdout)
+            if scores is None or not scores.counts.keys() >= set(queries):
+                scores = score_ordinary(OrdinaryModel(content, card, num_threads=threads), batches(), queries)
+                known_scores.remember(content, card, holdout, scores)
         # The runtimes raise ValueError and RuntimeError for a file that they cannot run.
         except (HeldBackError, ConfigError, ValueError, RuntimeError) as error:
             _log.warning("%s cannot be scored as an application runs it: %s", name, error)
             return None
+        return scores
 
     def compared(scores: OrdinaryScores) -> float:
         return scores.score if metric is card.metric or scores.tally is None else scores.tally.score(metric)

@@ -28,7 +28,12 @@ from fleetfed.shared.system.database import transaction
 
 _log = logging.getLogger(__name__)
 
+Value = bytes | memoryview
+
 _SCHEMA_SQL: Final = (
+    # An entry can have a megabyte, and each page takes a system call.
+    "PRAGMA page_size = 16384",
+    "PRAGMA auto_vacuum = FULL",
     "CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, origin INTEGER, value BLOB NOT NULL)",
     "CREATE TABLE IF NOT EXISTS source (base BLOB NOT NULL, stamp TEXT NOT NULL, examples BLOB NOT NULL)",
 )
@@ -88,15 +93,16 @@ class FeatureStore:
         connection.execute("DELETE FROM source")
         connection.execute("INSERT INTO source (base, stamp, examples) VALUES (?, ?, ?)", (base, repr(stamp), examples))
 
-    def get(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    def get(self, keys: Iterable[bytes]) -> dict[bytes, Value]:
         """Return the values that are stored and intact."""
-        values = {}
+        values: dict[bytes, Value] = {}
         with self._delete_on_error(), self._open() as connection:
             for key in keys:
                 for (value,) in connection.execute("SELECT value FROM features WHERE key = ?", (key,)).fetchall():
-                    if value[:4] != _checksum(key, value[4:]):
+                    content = memoryview(value)[4:]
+                    if value[:4] != _checksum(key, content):
                         raise ValueError("an entry has a wrong checksum")
-                    values[key] = value[4:]
+                    values[key] = content
         return values
 
     def free_bytes(self) -> int:
@@ -107,7 +113,7 @@ class FeatureStore:
         except OSError:
             return 0
 
-    def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
+    def put(self, entries: Iterable[tuple[bytes, int | None, Value]]) -> None:
         """Store entries, each of which is a key, an origin and a value."""
         with self._delete_on_error(), self._open() as connection:
             rows = ((key, origin, _checksum(key, value) + value) for key, origin, value in entries)
@@ -159,7 +165,7 @@ class FeatureStore:
         ) as connection:
             connection.executescript("PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")
             if not self._file.stat().st_size:
-                connection.executescript(";".join(("PRAGMA auto_vacuum = FULL", *_SCHEMA_SQL)))
+                connection.executescript(";".join(_SCHEMA_SQL))
             with transaction(connection):
                 yield connection
 
@@ -177,5 +183,5 @@ def _source(connection: sqlite3.Connection) -> tuple[bytes | None, str, bytes]:
     return connection.execute("SELECT base, stamp, examples FROM source").fetchone() or (None, "", b"")
 
 
-def _checksum(key: bytes, value: bytes) -> bytes:
+def _checksum(key: bytes, value: Value) -> bytes:
     return zlib.crc32(value, zlib.crc32(key)).to_bytes(4)

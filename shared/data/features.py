@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data.dataset import Dataset, Indices
-from fleetfed.shared.data.feature_store import FeatureStore
+from fleetfed.shared.data.feature_store import FeatureStore, Value
 from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import FEATURES_NAME, ModelCard
@@ -51,7 +51,7 @@ class FeatureCache:
         self._memory = _MemoryStore()
         self._store: FeatureStore | _MemoryStore = self._memory
         self._keys: list[bytes] = []
-        self._read_cache: dict[bytes, bytes] = {}
+        self._read_cache: dict[bytes, Value] = {}
 
     def reset(self) -> None:
         """Prepare for other examples or another model. The features that still apply are kept."""
@@ -105,14 +105,13 @@ class FeatureCache:
         missing = [index for index, key in enumerate(keys) if key not in values]
         if missing:
             values |= self._compute(model, data, indices[missing], entry_bytes)
-        features = [np.frombuffer(values[key], np.float32) for key in keys]
-        parts = {FEATURES_NAME: np.stack(features)}
+        x = np.frombuffer(bytearray().join(values[key] for key in keys), [(FEATURES_NAME, np.float32, (base.size,))])
         if base.inputs:
-            x = data.batch(indices)[0]
-            parts = {name: part_of(x, name) for name in base.inputs} | parts
-        return join(parts), data.take(indices).y
+            inputs = data.batch(indices)[0]
+            x = join({name: part_of(inputs, name) for name in base.inputs} | {FEATURES_NAME: x[FEATURES_NAME]})
+        return x, data.take(indices).y
 
-    def _look_up(self, keys: list[bytes], entry_bytes: int) -> dict[bytes, bytes]:
+    def _look_up(self, keys: list[bytes], entry_bytes: int) -> dict[bytes, Value]:
         values = {key: self._read_cache[key] for key in keys if key in self._read_cache}
         unread = [key for key in keys if key not in values]
         if unread:
@@ -121,7 +120,7 @@ class FeatureCache:
                 self._read_cache |= values
         return values
 
-    def _compute(self, model: Model, data: Dataset, indices: Indices, entry_bytes: int) -> dict[bytes, bytes]:
+    def _compute(self, model: Model, data: Dataset, indices: Indices, entry_bytes: int) -> dict[bytes, Value]:
         """Run the base on the chosen examples, and store as many of their features as fit."""
         free_entries = max(self._store.free_bytes(), 0) // entry_bytes
         # Features are computed only once, so count this as loading time. If it counted as training time, a new device
@@ -130,7 +129,7 @@ class FeatureCache:
         with LOAD_STATS.timed() if counts_as_loading else nullcontext():
             computed = model.features(data.batch(indices)[0])
         rows = data.rows(indices)
-        values_by_key = {}
+        values_by_key: dict[bytes, Value] = {}
         for row, values in zip(rows, computed, strict=True):
             values_by_key[self._keys[row]] = values.tobytes()
         entries = []
@@ -160,12 +159,12 @@ class _MemoryStore:
     """The counterpart of `FeatureStore` in memory."""
 
     def __init__(self) -> None:
-        self._values: dict[bytes, bytes] = {}
+        self._values: dict[bytes, Value] = {}
 
     def keep(self, keys: set[bytes]) -> None:
         self._values = self.get(keys)
 
-    def get(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+    def get(self, keys: Iterable[bytes]) -> dict[bytes, Value]:
         return {key: self._values[key] for key in keys if key in self._values}
 
     def free_bytes(self) -> int:
@@ -173,5 +172,5 @@ class _MemoryStore:
         value = next(iter(self._values.values()), b"")
         return _MAX_MEMORY_STORE_BYTES - len(self._values) * (len(value) + _ENTRY_OVERHEAD_BYTES)
 
-    def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
+    def put(self, entries: Iterable[tuple[bytes, int | None, Value]]) -> None:
         self._values |= {key: value for key, _, value in entries}

@@ -34,6 +34,7 @@ class OrdinaryModel:
     def __init__(self, file: bytes, card: ModelCard, *, num_threads: int = 1) -> None:
         origin = card.origin
         assert origin is not None
+        self.file = file
         self.card = card
         self._box_scales = origin.box_scales
         interpreter = make_interpreter(model_content=file, num_threads=num_threads)

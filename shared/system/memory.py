@@ -66,7 +66,7 @@ _is_saving_memory = threading.Event()
 """Set in a process that is short of memory. Elsewhere, as in a simulation, trimming costs more than training."""
 
 
-def configure_allocator(*, reuse: bool = False) -> None:
+def configure_allocator(*, reuse: bool = False, reused_bytes: int = _HEAP_REUSE_MMAP_THRESHOLD_BYTES) -> None:
     """Configure malloc to save memory, and let `trim` work. Call this once, before numpy is imported.
 
     All threads share one heap, and large blocks return to the system when they are freed: by default, glibc makes a
@@ -74,8 +74,9 @@ def configure_allocator(*, reuse: bool = False) -> None:
     device.
 
     Args:
-        reuse: whether to keep freed blocks below 1 MiB, and up to 2 MiB of free heap. A round copies a small model many
-            times, and fresh pages for each copy would cost more time than the computation.
+        reuse: whether to keep small freed blocks. A round copies a small model many times, and fresh pages for each
+            copy would cost more time than the computation.
+        reused_bytes: the limit of such a block. Twice as much free heap is kept.
     """
     _is_saving_memory.set()
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -83,8 +84,8 @@ def configure_allocator(*, reuse: bool = False) -> None:
     mallopt = _libc("mallopt")
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _HEAP_REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 2 * _HEAP_REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, reused_bytes if reuse else _MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, 2 * reused_bytes if reuse else _MMAP_THRESHOLD_BYTES)
 
 
 def trim(parameters: int = _MIN_MODEL_PARAMETERS_TO_TRIM_HEAP) -> None:

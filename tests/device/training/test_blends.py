@@ -30,6 +30,7 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.features import uncached
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.teacher import read_teacher
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 pytestmark = pytest.mark.filterwarnings("ignore:the data lacks")
@@ -52,6 +53,7 @@ def task_of(built, directory, **fields) -> TrainingTask:
 def blender_of(built, directory, x, y, count=40, **fields):
     data = dataset.load(DataConfig(), built.card, arrays=(x, y))
     teacher = Model(built.data, built.card)
+    teacher.set_weights(read_teacher(built.data, built.card))
     return Blender(task_of(built, directory, **fields), teacher, data, uncached, count, 0.0), teacher
 
 

@@ -16,6 +16,7 @@ from fleetfed.device.purposes.jobs import EvaluationJob
 from fleetfed.device.training.tflite import TfliteTrainer, measure
 from fleetfed.device.training.trainer import Signals
 from fleetfed.shared import config
+from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery, CountQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose
@@ -104,3 +105,26 @@ def test_a_silent_tagger_scores_its_baseline_in_a_round_and_in_the_release_check
     )
     scores = measure(silent, tagger.card, trainer.examples(tagger.card)[1], threads=1, interrupted=bool)
     assert scores.mean() == pytest.approx(0.5)
+
+
+@pytest.mark.long
+def test_each_file_runs_once_on_the_same_examples(tmp_path, built, monkeypatch):
+    x, y = digits(0, 120, shift=1)
+    trainer, card = trainer_of(tmp_path, x, y), built.card
+    files = [noisy(built, seed) for seed in range(3)]
+    unaided = measure(files[2], card, trainer.examples(card)[1], threads=1, interrupted=bool)
+    examples, infer = [], OrdinaryModel.infer
+    monkeypatch.setattr(OrdinaryModel, "infer", lambda self, x, **_: examples.append(len(x)) or infer(self, x))
+    query = comparing(Metric.BALANCED_ACCURACY, original=True)
+
+    first = evaluate(tmp_path, trainer, card, [files[1], files[0]], query).comparison
+    second = evaluate(tmp_path, trainer, card, [files[2], files[1]], query).comparison
+    assert (second.release, second.original) == (first.candidate, first.original)
+    assert sum(examples) == 4 * first.examples
+
+    examples.clear()
+    assert np.array_equal(measure(files[2], card, trainer.examples(card)[1], threads=1, interrupted=bool), unaided)
+    assert sum(examples) < 10, "only the trial on random inputs runs"
+
+    trainer_of(tmp_path, x[:100], (y[:100] + 1) % 10)
+    assert evaluate(tmp_path, trainer, card, [files[2], files[1]], query).comparison.original < first.original / 2
