@@ -6,7 +6,7 @@ import warnings
 
 from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
-from fleetfed.device.training.data import TrainingData
+from fleetfed.sdk.data.device_data import DeviceData
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -21,7 +21,7 @@ def find_anomalies(model: Model, x: Array, normal: DataSource, *, margin: float,
         raise ConfigError(f"anomaly() needs an autoencoder, but {card.name} is not one. Use predict()")
     if x.shape[1:] != card.input_shape or not len(x):
         raise ConfigError(f"x has shape {x.shape}, but must be a batch of examples of shape {card.input_shape}")
-    data = TrainingData(normal.config, arrays=normal.arrays, on_note=lambda _: None)
+    data = DeviceData(normal)
     if data.has_readings(card):
         machines = calibrate_machines(model, normal.config, margin)
         if machine not in machines:

@@ -166,7 +166,7 @@ def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datas
     """Return each device's examples, with its ``data.scale`` applied."""
     devices = []
     for source in sources:
-        data = dataset.load(source.config, card, arrays=source.arrays)
+        data = source.load(card)
         is_bytes = data.x.dtype == np.uint8
         needs_scaling = not is_bytes and data.scales != (1.0,)
         devices.append(datasets.Examples(data.batch(np.arange(len(data)))[0] if needs_scaling else data.x, data.y))

@@ -104,7 +104,7 @@ class TrainingData:
             self._origin = origin
             self._features.reset()
             try:
-                examples = drop_outliers(dataset.load(config, card, arrays=self._arrays), card)
+                examples = drop_outliers(self._load(config, card), card)
                 parts = dataset.split(examples, holdout=config.holdout, seed=config.seed)
                 if config.holdout and not len(parts[1]) and not (card and card.is_local_detector):
                     raise _too_few_error(examples)
@@ -123,6 +123,9 @@ class TrainingData:
             raise DataError(*self._problem)
         assert self._parts is not None
         return self._parts
+
+    def _load(self, config: DataConfig, card: ModelCard | None) -> Dataset:
+        return dataset.load(config, card, arrays=self._arrays)
 
     @property
     def _has_cached_result(self) -> bool:

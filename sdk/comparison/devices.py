@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Floats, Trainer, TrainingTask
 from fleetfed.device.update import TRAINING_STREAM, seed_of
 from fleetfed.sdk.comparison.experiment import Experiment
+from fleetfed.sdk.data.device_data import DeviceData
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Eligibility, Training
@@ -26,10 +26,7 @@ class Devices:
         self._file = directory / f"model{experiment.initial.card.suffix}"
         self._states = {name: directory / str(index) for index, name in enumerate(experiment.devices)}
         # The run has already reported any notes about the data.
-        self._data = {
-            name: TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None)
-            for name, source in experiment.devices.items()
-        }
+        self._data = {name: DeviceData(source) for name, source in experiment.devices.items()}
         self.load(experiment.initial.weights)
 
     def load(self, weights: Floats) -> None:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.config import ADAPTIVE_OPTIMIZERS, CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
-from fleetfed.device.training.data import TrainingData
 from fleetfed.sdk import flower, pytorch
 from fleetfed.sdk.callbacks import CallbackList
 from fleetfed.sdk.caller import warn
 from fleetfed.sdk.cohort import cohort_for
+from fleetfed.sdk.data.device_data import DeviceData
+from fleetfed.sdk.data.kept import KeptExamples
 from fleetfed.sdk.data.sources import Data, DataSource, by_device
 from fleetfed.sdk.prepare import prepare_run
 from fleetfed.sdk.run import Run
@@ -150,7 +151,7 @@ def _has_too_few_examples(source: DataSource, card: ModelCard) -> bool:
     if not source.is_readable or not source.config.holdout:
         return False
     try:
-        TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)
+        DeviceData(source).read(card)
     except DataError as error:
         # The first round reports any other problem.
         return error.problem is DataProblem.TOO_FEW
@@ -190,10 +191,11 @@ def _build_devices(
         raise ConfigError(
             f"device_labels: there is no device {min(unknown)}. Device IDs look like {min(data_by_device)}"
         )
-    return [
-        SimulatedDevice(id=name, data=DataSource.of(device_data, defaults, name=name), labels=labels.get(name, {}))
-        for name, device_data in data_by_device.items()
-    ]
+    kept = KeptExamples.for_simulation()
+    sources = {
+        name: replace(DataSource.of(data, defaults, name=name), kept=kept) for name, data in data_by_device.items()
+    }
+    return [SimulatedDevice(id=name, data=source, labels=labels.get(name, {})) for name, source in sources.items()]
 
 
 def _strategy_or_optimizer(
