@@ -64,8 +64,11 @@ def normalizations(module: Any) -> dict[str, Any]:
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
     """Make the block's random numbers reproducible, and restore the caller's random state afterward."""
-    with _TORCH_LOCK, torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)
+    # Each GPU has its own generator. Asking for them must not start CUDA.
+    gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)
+    with _TORCH_LOCK, torch.random.fork_rng(devices=gpus):
+        for generator in (torch.default_generator, *(torch.cuda.default_generators[gpu] for gpu in gpus)):
+            generator.manual_seed(seed)
         yield
 
 
@@ -178,24 +181,38 @@ class TorchGraph:
             weights = [self._tensors[index] for index in self._trained]
             gradients = torch.autograd.grad(objective, weights, allow_unused=True)
         constants = {name: value.item() for name, value in feeds.items() if name not in batch}
-        for index, gradient in zip(self._trained, gradients, strict=True):
-            if gradient is not None:
-                self._descend(index, gradient.to_dense(), constants)
+        pairs = zip(self._trained, gradients, strict=True)
+        if used := {index: gradient.to_dense() for index, gradient in pairs if gradient is not None}:
+            self._descend(list(used), list(used.values()), constants)
         return {"loss": loss.detach()}
 
-    def _descend(self, index: int, gradient: Any, constants: Mapping[str, float]) -> None:
-        weight = self._tensors[index]
+    def _descend(self, indices: list[int], gradients: list[Any], constants: Mapping[str, float]) -> None:
+        """Move all tensors in each call, because a GPU takes longer to start an operation than to run it."""
+        weights = [self._tensors[index] for index in indices]
         if constants["mu"]:
-            gradient = gradient + constants["mu"] * (weight - self._anchor.setdefault(index, weight.clone()))
-        gradient = gradient / (gradient.norm() / constants["clip"]).clamp(min=1)
-        first = self._slot("f", index).mul_(constants["keep"]).add_(gradient, alpha=constants["take"])
-        move = constants["rate"] * first + constants["fresh"] * gradient
-        if "keep2" in constants:
-            second = (
-                self._slot("s", index).mul_(constants["keep2"]).addcmul_(gradient, gradient, value=constants["take2"])
-            )
-            move /= (second + constants["floor2"]).sqrt_() + constants["floor"]
-        weight.mul_(1 - constants["decay"]).sub_(move)
+            self._anchor |= {index: self._tensors[index].clone() for index in indices if index not in self._anchor}
+            distances = torch._foreach_sub(weights, [self._anchor[index] for index in indices])
+            gradients = torch._foreach_add(gradients, distances, alpha=constants["mu"])
+        if constants["clip"] < torch.finfo(torch.float32).max:
+            gradients = [gradient / (gradient.norm() / constants["clip"]).clamp(min=1) for gradient in gradients]
+        first = [self._slot("f", index) for index in indices]
+        torch._foreach_mul_(first, constants["keep"])
+        torch._foreach_add_(first, gradients, alpha=constants["take"])
+        if constants["decay"]:
+            torch._foreach_mul_(weights, 1 - constants["decay"])
+        moves = [(move, -constants[name]) for move, name in ((first, "rate"), (gradients, "fresh")) if constants[name]]
+        if "keep2" not in constants:
+            for move, factor in moves:
+                torch._foreach_add_(weights, move, alpha=factor)
+            return
+        second = [self._slot("s", index) for index in indices]
+        torch._foreach_mul_(second, constants["keep2"])
+        torch._foreach_addcmul_(second, gradients, gradients, value=constants["take2"])
+        roots = torch._foreach_add(second, constants["floor2"])
+        torch._foreach_sqrt_(roots)
+        torch._foreach_add_(roots, constants["floor"])
+        for move, factor in moves:
+            torch._foreach_addcdiv_(weights, move, roots, value=factor)
 
     def _slot(self, letter: str, index: int) -> Any:
         if (name := f"{letter}{index:03}") not in self._slots:
@@ -225,7 +242,8 @@ class TorchGraph:
         """Return the real examples of a batch. Padding has the weight 0, and would distort batch statistics."""
         inputs = (model_input.name for model_input in self._card.inputs)
         names = (*inputs, "y", "w", "w_y", ORIGINAL_LOGITS_INPUT, IS_REHEARSED_INPUT)
-        return {name: feeds[name][feeds["w"] > 0] for name in names if name in feeds}
+        rows = slice(None) if feeds["w"].all() else feeds["w"] > 0
+        return {name: feeds[name][rows] for name in names if name in feeds}
 
     def _to_card_shape(self, raw: Any) -> Any:
         """Return a module's prediction in the card's shape. PyTorch has the classes of a segmentation on axis 1."""
