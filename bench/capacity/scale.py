@@ -1,9 +1,9 @@
 """Rounds of a large fleet with default settings: a real coordinator, real gateways, and Mosquitto.
 
 For each round it prints how many updates were accepted and counted, the bytes that a device sent and received, the
-processor time and memory of the coordinator with its workers, and how long an operator waited for `round.status`. The
-operator asks again 0.1 s after each answer, which is about all that its rate limit allows. Use an idle machine: a busy
-one stretches the round, and so adds statuses to its cost.
+processor time and memory of the coordinator with its workers. Nobody asks for the status in those rounds, because that
+would add a third to the time. In one more round, an operator asks for `round.status` 0.1 s after each answer, which is
+about all that its rate limit allows. That round gives the longest wait. Use an idle machine.
 
 The baseline is the bare cryptography of a masked update, measured after each round: two signature checks, one sealed
 seed and one mask. Exit status 1: an accepted update was not counted, or one of the printed limits is exceeded.
@@ -131,13 +131,16 @@ class Cost:
 
     @property
     def within_limits(self) -> bool:
-        if self.participants >= LARGE and self.ratio > MAX_RATIO:
+        if self.participants >= LARGE and not self.statuses and self.ratio > MAX_RATIO:
             return False
         return self.megabytes <= MAX_MEGABYTES and self.wait <= self.most_wait
 
 
 def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
-    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`."""
+    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`.
+
+    The first message is ``ask`` if it is to ask for statuses meanwhile.
+    """
     used: dict[int, float] = {}
 
     def sample() -> tuple[float, float]:
@@ -148,16 +151,17 @@ def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
                 megabytes += peak_megabytes(pid)
         return sum(used.values()), megabytes
 
-    async def measure_round() -> Cost:
+    async def measure_round(*, asks: bool) -> Cost:
         async with ControlClient(config, timeout=600) as client:
             cost, before = Cost(), sample()[0]
             samples = [(time.monotonic(), before)]
             pipe.send("measuring")
             while not pipe.poll():
-                began = time.monotonic()
-                await client.request(Command.ROUND_STATUS)
-                cost.wait = max(cost.wait, time.monotonic() - began)
-                cost.statuses += 1
+                if asks:
+                    began = time.monotonic()
+                    await client.request(Command.ROUND_STATUS)
+                    cost.wait = max(cost.wait, time.monotonic() - began)
+                    cost.statuses += 1
                 await asyncio.sleep(0.1)
                 (seconds, megabytes), now = sample(), time.monotonic()
                 then, earlier = next((each for each in reversed(samples) if each[0] <= now - 1), (now - 1, before))
@@ -167,8 +171,8 @@ def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
         pipe.recv()
         return cost
 
-    while pipe.recv():
-        pipe.send(asyncio.run(measure_round()))
+    while message := pipe.recv():
+        pipe.send(asyncio.run(measure_round(asks=message == "ask")))
 
 
 class Fleet(FleetProcesses):
@@ -323,7 +327,7 @@ async def keep_alive(lines: list[Line]) -> None:
 
 
 async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], rounds: int) -> tuple[bool, Cost]:
-    """Print each round. Return whether all kept their limits, and the cost of the last one."""
+    """Print each round. Return whether all kept their limits, and the last cost without statuses."""
     updates, passed = Updates(zoo.load_card(MODEL)), True
     devices, spawn = sum(len(site.signers) for site in sites), multiprocessing.get_context("spawn")
     observer, theirs = spawn.Pipe()
@@ -331,8 +335,8 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
     spawn.Process(target=observe, args=watched, daemon=True).start()
     theirs.close()
 
-    async def tell_observer() -> Any:
-        observer.send(True)
+    async def tell_observer(message: str) -> Any:
+        observer.send(message)
         return await asyncio.to_thread(observer.recv)
 
     async with ControlClient(fleet.operator(layout.OPERATOR_ID, port), timeout=600) as client:
@@ -340,10 +344,10 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
             await site.join(line)
         while (await client.request(Command.FLEET_LIST, {"limit": 1}))["devices"] < devices:  # noqa: ASYNC110
             await asyncio.sleep(1)
-        for number in range(1, rounds + 1):
+        for number in range(1, rounds + 2):
             for site in sites:
                 site.counts.clear()
-            await tell_observer()
+            await tell_observer("ask" if number > rounds else "watch")
             began = time.monotonic()
             await client.request(Command.ROUND_START)
             await asyncio.gather(*(site.answer(line, number, updates) for site, line in sites.items()))
@@ -354,11 +358,20 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
             seconds, counted = time.monotonic() - began, row["contributors"]
             # The gateways relay the round's end and its results a moment later.
             await asyncio.sleep(2)
-            cost = dataclasses.replace(await tell_observer(), participants=counted)
+            cost = dataclasses.replace(await tell_observer("stop"), participants=counted)
             counts = sum((site.counts for site in sites), Counter[str]())
             update_bytes = counts["updates"] // counts["trained"]
             cost.bare = await asyncio.to_thread(bare_cryptography.seconds_per_participant, update_bytes)
             passed &= counts["accepted"] == counted and cost.within_limits
+            if number > rounds:
+                print(
+                    f"  round {number}, with {cost.statuses} statuses: {cost.seconds:.1f} s of processor, "
+                    f"{cost.megabytes:.0f} MB, {counts['accepted'] - counted} not counted; the longest wait was "
+                    f"{cost.wait:.3f} s (limit {cost.most_wait:.3f}, the bare cryptography of {SITE} participants)",
+                    flush=True,
+                )
+                continue
+            last_cost = cost
             print(
                 f"  round {number}: {row['outcome']} in {seconds:.0f} s, {counts['trained']} trained, "
                 f"{counts['accepted']} accepted, {counts['accepted'] - counted} of them not counted (limit 0), "
@@ -369,13 +382,11 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
                 f"participant, {cost.megabytes:.0f} MB (limit {MAX_MEGABYTES:g}), "
                 f"up to {cost.cores:.1f} of {os.cpu_count()} cores\n"
                 f"    bare cryptography of a masked round: {1000 * cost.bare:.3f} ms per participant; "
-                f"this round took {cost.ratio:.2f} times that (limit {MAX_RATIO:g} from {LARGE} participants)\n"
-                f"    longest of {cost.statuses} commands: {cost.wait:.3f} s "
-                f"(limit {cost.most_wait:.3f}, the bare cryptography of {SITE} participants)",
+                f"this round took {cost.ratio:.2f} times that (limit {MAX_RATIO:g} from {LARGE} participants)",
                 flush=True,
             )
     observer.send(False)
-    return passed, cost
+    return passed, last_cost
 
 
 async def measure(options: argparse.Namespace, mode: str, devices: int, root: Path) -> tuple[bool, Cost]:

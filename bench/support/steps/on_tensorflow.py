@@ -28,6 +28,7 @@ class Operations:
 
     add = staticmethod(tf.add)
     relu = staticmethod(tf.nn.relu)
+    relu6 = staticmethod(tf.nn.relu6)
     sigmoid = staticmethod(tf.sigmoid)
     maximum = staticmethod(tf.maximum)
     minimum = staticmethod(tf.minimum)

@@ -20,6 +20,7 @@ class Operations:
 
     add = staticmethod(torch.add)
     relu = staticmethod(torch.relu)
+    relu6 = staticmethod(functional.relu6)
     sigmoid = staticmethod(torch.sigmoid)
     maximum = staticmethod(torch.maximum)
     minimum = staticmethod(torch.minimum)
@@ -88,7 +89,8 @@ def _channels_last(x: Any) -> Any:
     return x.permute(0, 2, 3, 1)
 
 
-def _step(job: Job, memory_format: Any) -> Step:
+def tensors_of(job: Job, memory_format: Any) -> tuple[dict[str, Any], dict[str, Any], list[Any]]:
+    """Return a job's weights, feeds and targets."""
     depthwise = {operator.inputs[1] for operator in job.operators if operator.kind == "depthwise_conv_2d"}
 
     def stored(name: str, values: Any) -> Any:
@@ -100,8 +102,13 @@ def _step(job: Job, memory_format: Any) -> Step:
         return _channels_last(_channels_first(tensor).contiguous(memory_format=memory_format))
 
     weights = {name: stored(name, values).requires_grad_() for name, values in job.weights.items()}
-    tensors = weights | {name: stored(name, values) for name, values in job.feeds.items()}
-    targets = [torch.tensor(values) for values in job.targets]
+    feeds = {name: stored(name, values) for name, values in job.feeds.items()}
+    return weights, feeds, [torch.tensor(values) for values in job.targets]
+
+
+def _step(job: Job, memory_format: Any) -> Step:
+    weights, feeds, targets = tensors_of(job, memory_format)
+    tensors = weights | feeds
     optimizer = torch.optim.Adam(weights.values(), LEARNING_RATE, eps=ADAM_EPSILON, fused=True)
     operations = Operations()
 

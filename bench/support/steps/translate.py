@@ -45,6 +45,9 @@ def feedforward_job(ordinary: bytes, model: Model, x: Array, y: Array) -> Job:
             operators.append(Operator("batch_norm", (output, *normalization), output))
         if node.options.get("fusedActivationFunction") == ActivationFunctionType.RELU:
             operators.append(Operator("relu", (output,), output))
+        # A quantizer drops a ReLU6 that the output's range implements.
+        elif node.kind.endswith("CONV_2D") and np.allclose(network.tensors[node.outputs[0]].limits, (0, 6), atol=0.01):
+            operators.append(Operator("relu6", (output,), output))
     (fed,) = network.inputs.values()
     job = Job(operators, weights, {str(fed): x}, "classes", (y,))
     return job if model.card.classes else replace(job, loss="squares", targets=(y if y.size else x,))

@@ -29,13 +29,14 @@ class Worker:
 
     def open(self, path: Path) -> float:
         """Make it prepare the step of a file, and return the first step's loss."""
-        return self._ask(str(path))
+        return self.ask(str(path))
 
     def turn(self) -> float:
         """Return the CPU seconds of a step."""
-        return self._ask(None)
+        return self.ask(None)
 
-    def _ask(self, request: Any) -> float:
+    def ask(self, request: Any) -> float:
+        """Send a request, and return its answer."""
         assert self.process.stdout is not None
         print(json.dumps(request), file=self.process.stdin, flush=True)
         answer = self.process.stdout.readline()
