@@ -94,7 +94,7 @@ class TrainingData:
         """
         config = replace(self.config, allow_missing=allow_missing)
         # The stamp is taken before reading, so that a change during the reading is noticed next time.
-        origin = (sources.stamp(config), allow_missing, card)
+        origin = self._origin if self._is_pinned and self._parts else (sources.stamp(config), allow_missing, card)
         is_stale = not self._is_pinned and (config.function or origin != self._origin)
         self._is_pinned = self._reads_once
         if is_stale or not self._has_cached_result:
