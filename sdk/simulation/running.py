@@ -144,7 +144,8 @@ def _open_rounds(simulation: Simulation, run: Run, evaluator: Evaluator | None, 
     else:
         tasks = _TASKS_PER_WORKER * workers
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-")))
-    devices = [_with_caches(device, directory / str(index)) for index, device in enumerate(devices)]
+    if run.card.features:
+        devices = [_with_cache(device, directory / f"features-{index}.db") for index, device in enumerate(devices)]
     if run.card.objects and evaluator is not None:
         evaluator.keep_features(directory / "features-validation.db")
     blobs = BlobStore(directory / "blobs")
@@ -170,10 +171,9 @@ def _open_rounds(simulation: Simulation, run: Run, evaluator: Evaluator | None, 
     )
 
 
-def _with_caches(device: SimulatedDevice, stem: Path) -> SimulatedDevice:
-    """Give a device the disk caches of a real one. A worker on another machine lacks their directory."""
-    config = replace(device.data.config, cache=stem.with_suffix(".decoded"), features=stem.with_suffix(".db"))
-    return replace(device, data=replace(device.data, config=config))
+def _with_cache(device: SimulatedDevice, file: Path) -> SimulatedDevice:
+    """Give a device a feature cache file. A worker on another machine lacks the directory, and caches in memory."""
+    return replace(device, data=replace(device.data, config=replace(device.data.config, features=file)))
 
 
 def _report_rounds(simulation: Simulation, rows: Iterator[dict[str, Any]]) -> None:

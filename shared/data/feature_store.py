@@ -31,9 +31,6 @@ _log = logging.getLogger(__name__)
 Value = bytes | memoryview
 
 _SCHEMA_SQL: Final = (
-    # An entry can have a megabyte, and each page takes a system call.
-    "PRAGMA page_size = 16384",
-    "PRAGMA auto_vacuum = FULL",
     "CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, origin INTEGER, value BLOB NOT NULL)",
     "CREATE TABLE IF NOT EXISTS source (base BLOB NOT NULL, stamp TEXT NOT NULL, examples BLOB NOT NULL)",
 )
@@ -165,7 +162,7 @@ class FeatureStore:
         ) as connection:
             connection.executescript("PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")
             if not self._file.stat().st_size:
-                connection.executescript(";".join(_SCHEMA_SQL))
+                connection.executescript(";".join(("PRAGMA auto_vacuum = FULL", *_SCHEMA_SQL)))
             with transaction(connection):
                 yield connection
 

@@ -135,7 +135,7 @@ class ConstantGraph:
         # Diverged weights give NaN, as they do in the runtime.
         with np.errstate(all="ignore"):
             for code, inputs, output in self.computed:
-                values[output] = _FUNCTIONS[code](*(values[index] for index in inputs))
+                values[output] = np.asarray(_FUNCTIONS[code](*(values[index] for index in inputs)), "<f4")
         prefix = Prefix()
         buffers, tensors, operators = (vector.tolist() for vector in self.vectors)
         for index, references in self.constants.items():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.shared.model.arrays import Array
@@ -11,7 +10,6 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.constant_graph import ConstantGraph
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.table import split_weights
-from fleetfed.shared.model.tensors import map_file
 
 FORWARD_SIGNATURES: Final = ("infer", "evaluate")
 _MAX_CACHED_GRAPHS: Final = 8
@@ -26,12 +24,12 @@ class ConstantForward:
     were set, and a simulated device that reuses a model gets exactly a real one's results.
 
     Args:
-        source, card: a file that has passed `ModelCard.check_file`.
+        file, card: a file that has passed `ModelCard.check_file`.
         threads: the runtime's thread count.
     """
 
-    def __init__(self, source: Path | bytes, card: ModelCard, *, threads: int) -> None:
-        self._source = source
+    def __init__(self, file: bytes | memoryview, card: ModelCard, *, threads: int) -> None:
+        self._file = file
         self._card = card
         self._threads = threads
         self._weights: dict[int, Array] | None = {}
@@ -58,18 +56,15 @@ class ConstantForward:
             return None
         if signature not in self._runners:
             graph = self._graph(signature)
-            self._runners[signature] = graph and open_runner(graph, self._read(), self._weights, threads=self._threads)
+            self._runners[signature] = graph and open_runner(graph, self._file, self._weights, threads=self._threads)
         return self._runners[signature]
-
-    def _read(self) -> bytes | memoryview:
-        return map_file(self._source) if isinstance(self._source, Path) else self._source
 
     def _graph(self, signature: str) -> ConstantGraph | None:
         key = self._card.graph, signature
         try:
             return _graphs[key]
         except KeyError:
-            graph = ConstantGraph.find(self._read(), signature)
+            graph = ConstantGraph.find(self._file, signature)
         if len(_graphs) >= _MAX_CACHED_GRAPHS:
             _graphs.clear()
         _graphs[key] = graph
@@ -88,4 +83,6 @@ def open_runner(
     interpreter = make_interpreter(
         model_content=content, num_threads=threads, experimental_disable_delegate_clustering=True
     )
+    # tflite-runtime starts XNNPACK only here.
+    interpreter.allocate_tensors()
     return interpreter.get_signature_runner()

@@ -49,6 +49,11 @@ def test_every_kernel_becomes_a_constant(model):
     assert all(kernels_are_constant(ConstantGraph.find(file, "infer").write(file)))
 
 
+def test_the_runner_has_started_xnnpack(built):
+    runner = forward.open_runner(ConstantGraph.find(built.data, "infer"), built.data, threads=1)
+    assert "DELEGATE" in [operator["op_name"] for operator in runner._interpreter._get_ops_details()]
+
+
 def test_results_follow_the_weights_through_setting_and_training(model):
     file, card = model
     x, y = random_examples(card, card.batch + 3), np.arange(card.batch + 3, dtype=np.int32) % card.classes
@@ -78,6 +83,7 @@ def test_reused_model_gives_exactly_the_results_of_a_new_one(built, tmp_path):
         reused.train_epoch(x, y, optimizer=Adam(), order=np.arange(20))
         reused.set_weights(read_weights(file, built.card.table))
         reused.get_weights()
+        path.unlink()
         assert reused.infer(x).tobytes() == new.infer(x).tobytes()
         assert reused.evaluate(x, y) == new.evaluate(x, y)
 
