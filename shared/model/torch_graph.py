@@ -152,9 +152,12 @@ class TorchGraph:
             if len(inputs) > 1
             else feeds[inputs[0].name]
         )
-        scores = score_examples(self._card, self._to_card_shape(raw).cpu().numpy(), x, feeds.get("y", x))
+        outputs = self._to_card_shape(raw).cpu().numpy()
+        scores = score_examples(self._card, outputs, x, feeds.get("y", x))
         if self._card.output.ignore_class is None:
-            return {"loss": loss, "score": scores.sum()}
+            # Scores for each pixel or token would take much memory.
+            with_scores = {"scores": outputs} if self._card.classes and outputs.ndim == 2 else {}
+            return {"loss": loss, "score": scores.sum(), **with_scores}
         steps = counted_mask(self._card, self._card.output, x, feeds["y"]).reshape(len(x), -1).sum(axis=1)
         return {"loss": loss, "score": len(x) * (scores @ steps) / max(steps.sum(), 1), "count": steps.sum()}
 
@@ -182,12 +185,13 @@ class TorchGraph:
             gradients = torch.autograd.grad(objective, weights, allow_unused=True)
         constants = {name: value.item() for name, value in feeds.items() if name not in batch}
         pairs = zip(self._trained, gradients, strict=True)
-        if used := {index: gradient.to_dense() for index, gradient in pairs if gradient is not None}:
-            self._descend(list(used), list(used.values()), constants)
+        used = {index: gradient for index, gradient in pairs if gradient is not None}
+        # A GPU takes longer to start an operation than to run it. Elsewhere, single tensors need less memory.
+        for indices in [list(used)] if objective.is_cuda and used else [[index] for index in used]:
+            self._descend(indices, [used[index].to_dense() for index in indices], constants)
         return {"loss": loss.detach()}
 
     def _descend(self, indices: list[int], gradients: list[Any], constants: Mapping[str, float]) -> None:
-        """Move all tensors in each call, because a GPU takes longer to start an operation than to run it."""
         weights = [self._tensors[index] for index in indices]
         if constants["mu"]:
             self._anchor |= {index: self._tensors[index].clone() for index in indices if index not in self._anchor}
