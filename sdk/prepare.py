@@ -166,7 +166,8 @@ def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datas
     """Return each device's examples, with its ``data.scale`` applied."""
     devices = []
     for source in sources:
-        data = source.load(card)
+        # A subset's `x` is freed with it. That of the whole data set would stay.
+        data = (whole := source.load(card)).take(np.arange(len(whole)))
         is_bytes = data.x.dtype == np.uint8
         needs_scaling = not is_bytes and data.scales != (1.0,)
         devices.append(datasets.Examples(data.batch(np.arange(len(data)))[0] if needs_scaling else data.x, data.y))

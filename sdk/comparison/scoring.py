@@ -46,7 +46,7 @@ def make_scorer(devices: Devices, validation: Data | Evaluate | None) -> tuple[S
         nonempty_holdout = [dataset for dataset in holdout if len(dataset)]
         source = DataSource(DataConfig(), pool(nonempty_holdout or training))
         description = f"all devices' {'held-out' if nonempty_holdout else 'training'} examples"
-    evaluator = Evaluator(source.config, arrays=source.arrays, module=initial.module)
+    evaluator = Evaluator(source.config, arrays=source.arrays, load=source.load, module=initial.module)
     return lambda weights: validate(evaluator, initial.file_with(weights), initial.card), description
 
 

@@ -25,7 +25,7 @@ class KeptExamples:
 
     def __init__(self) -> None:
         self._free_bytes = 0
-        self._entries: dict[tuple[int, str], tuple[object, tuple[object, ...], Dataset]] = {}
+        self._entries: dict[str, tuple[tuple[object, ...], Dataset]] = {}
 
     @classmethod
     def for_simulation(cls) -> KeptExamples:
@@ -44,22 +44,24 @@ class KeptExamples:
         return KeptExamples, ()
 
     def load(self, config: DataConfig, card: ModelCard | None, arrays: object) -> Dataset:
-        """Return and raise as `dataset.load`. Changed files are read again, and a data function is always called."""
-        if config.function:
+        """Return and raise as `dataset.load`. Changed files are read again.
+
+        Arrays and a function's result are never kept, because nothing shows whether they have changed.
+        """
+        if config.function or arrays is not None:
             return dataset.load(config, card, arrays=arrays)
-        key = id(arrays), repr(replace(config, cache=None, features=None))
+        key = repr(replace(config, features=None))
         origin = sources.stamp(config), card
         with _lock:
             if key in self._entries:
-                if self._entries[key][1] == origin:
-                    return self._entries[key][2]
-                self._free_bytes += _size_of(self._entries.pop(key)[2])
-        examples = dataset.load(config, card, arrays=arrays)
+                if self._entries[key][0] == origin:
+                    return self._entries[key][1]
+                self._free_bytes += _size_of(self._entries.pop(key)[1])
+        examples = dataset.load(config, card)
         with _lock:
             if key not in self._entries and _size_of(examples) <= self._free_bytes:
                 self._free_bytes -= _size_of(examples)
-                # The entry refers to the arrays, so that no other object gets their ID.
-                self._entries[key] = arrays, origin, examples
+                self._entries[key] = origin, examples
         return examples
 
 

@@ -109,6 +109,7 @@ def build_simulation(arguments: Arguments) -> Simulation:
     validation = None
     if arguments.validation_set is not None:
         validation = DataSource.of(arguments.validation_set, defaults, name="validation")
+        validation = replace(validation, kept=sources[0].kept)
     return Simulation(
         arguments=arguments,
         devices=devices,

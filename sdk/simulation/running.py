@@ -81,7 +81,7 @@ def _open_evaluator(simulation: Simulation) -> Evaluator | None:
     if source is None:
         return None
     start = simulation.start
-    evaluator = Evaluator(source.config, arrays=source.arrays, module=start.module)
+    evaluator = Evaluator(source.config, arrays=source.arrays, load=source.load, module=start.module)
     # A validation set that does not fit the model should fail before the first round.
     evaluator.evaluate(start.model, start.card)
     return evaluator

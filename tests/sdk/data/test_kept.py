@@ -42,13 +42,14 @@ def test_checks_rounds_and_ending_share_one_reading_and_one_teacher(tmp_path, st
     teachers, read_teacher = [], tflite.read_teacher
     monkeypatch.setattr(tflite, "read_teacher", lambda *given: teachers.append(1) or read_teacher(*given))
     paths = [save_pictures(tmp_path / str(n), *digit_pictures(30 * n, 30 * n + 30)) for n in range(2)]
-    run = fleetfed.simulate(start, paths, 3, **SETTINGS)
-    assert loads == dict.fromkeys(paths, 1)
+    settings = SETTINGS | {"validation": save_pictures(tmp_path / "validation", *digit_pictures(60, 90))}
+    run = fleetfed.simulate(start, paths, 3, **settings)
+    assert loads == dict.fromkeys([*paths, settings["validation"]], 1)
     assert len(teachers) <= 1
 
     monkeypatch.setattr(kept, "MAX_KEPT_BYTES", 0)
-    assert fleetfed.simulate(start, paths, 3, **SETTINGS).sha256 == run.sha256
-    assert min(loads.values()) > 3
+    assert fleetfed.simulate(start, paths, 3, **settings).sha256 == run.sha256
+    assert loads[paths[0]] > 3
 
 
 def test_file_that_changes_during_the_run_is_read_again(tmp_path, start):
@@ -57,19 +58,31 @@ def test_file_that_changes_during_the_run_is_read_again(tmp_path, start):
         np.savez(tmp_path / "data.npz", x=x, y=y)
 
     write(20)
-    run = fleetfed.simulate(start, [tmp_path / "data.npz"] * 2, 2, callbacks=[lambda _: write(30)], holdout=0, workers=1)
+    run = fleetfed.simulate(
+        start, [tmp_path / "data.npz"] * 2, 2, callbacks=[lambda _: write(30)], holdout=0, workers=1
+    )
     assert [row["examples"] for row in run.history] == [40, 60]
 
 
-def test_budget_keeps_the_first_sources_and_passes_to_the_next_simulation(monkeypatch):
-    first, second = ((np.ones((100, 10), np.float32), np.zeros(100, np.int32)) for _ in range(2))
+def test_arrays_that_a_callback_changes_are_taken_as_they_are_then(start):
+    x, y = digits(0, 20)
+    store, arrays = KeptExamples.for_simulation(), (x, y.astype(np.int64))
+    assert set(store.load(DataConfig(), start.card, arrays).y) == set(range(10))
+    arrays[1][:] = 3
+    assert set(store.load(DataConfig(), start.card, arrays).y) == {3}
+
+
+def test_budget_keeps_the_first_sources_and_passes_to_the_next_simulation(tmp_path, monkeypatch):
+    first, second = (DataConfig(path=tmp_path / f"{number}.npz") for number in range(2))
+    for config in (first, second):
+        np.savez(config.path, x=np.ones((100, 10), np.float32), y=np.zeros(100, np.int32))
     monkeypatch.setattr(kept, "MAX_KEPT_BYTES", 6000)
     store = KeptExamples.for_simulation()
 
-    def is_kept(store, arrays):
-        return store.load(DataConfig(), None, arrays) is store.load(DataConfig(), None, arrays)
+    def is_kept(store, config):
+        return store.load(config, None, None) is store.load(config, None, None)
 
-    assert [is_kept(store, arrays) for arrays in (first, second, first)] == [True, False, True]
+    assert [is_kept(store, config) for config in (first, second, first)] == [True, False, True]
     assert len(pickle.dumps(store)) < 200
     assert is_kept(KeptExamples.for_simulation(), second)
     assert not is_kept(store, first)
