@@ -80,6 +80,7 @@ BENCHMARKS: Final = (
     Benchmark("training.device_memory", "--rounds 2 --formats npz"),
     Benchmark("training.frozen_base", environment=".venv-tf"),
     Benchmark("training.models", "lenet5 --again", ".venv-tf"),
+    Benchmark("training.round", "{data}", datasets=("mlperf-tiny", "cameras", "deployed", "cifar10-sample.npz")),
     Benchmark("training.sandbox", needs_containers=True),
     Benchmark("training.sensor_cost"),
     Benchmark(
