@@ -128,7 +128,7 @@ def find_mistake(
     labeled_rows, outputs = score(rows)
     if is_small:
         losses = _cross_entropies(card.output, outputs[: len(rows)], data.y[rows])
-        checks_unit &= np.count_nonzero(losses[:, 0] > math.log(2)) >= MIN_CONTRADICTED_EXAMPLES
+        checks_unit &= int(np.sum(losses[:, 0] > math.log(2))) >= MIN_CONTRADICTED_EXAMPLES
     # A wrong unit comes first, because it can make correct labels look wrong.
     if checks_unit:
         x, y = data.batch(rows)
