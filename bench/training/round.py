@@ -34,7 +34,6 @@ from typing import Any, Final
 
 import numpy as np
 from PIL import Image
-from threadpoolctl import threadpool_limits
 
 import fleetfed
 from bench import ROOT
@@ -60,7 +59,7 @@ MODELS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "mobilenet": ("deployed/mobilenet_v1_0.25_128_quant.tflite", {"input_range": (-1, 1)}),
     "yolov8n": ("cameras/yolov8n_192_full_integer_quant.tflite", {"input_range": (0, 1), "train_classes": [0]}),
 }
-SETTINGS: Final[dict[str, dict[str, int]]] = {"default": {}, "one epoch": {"epochs": 1}}
+SETTINGS: Final[dict[str, dict[str, Any]]] = {"default": {}, "one epoch": {"epochs": 1}}
 
 Row = tuple[str, float, float | None]
 """A description, a ratio, and its limit."""
@@ -71,7 +70,7 @@ def build(data: Path, name: str, **options: Any) -> fleetfed.Run:
     return fleetfed.build(data / file, **defaults | options)
 
 
-def training_of(run: fleetfed.Run, settings: dict[str, int]) -> Training:
+def training_of(run: fleetfed.Run, settings: dict[str, Any]) -> Training:
     """Return the plan's settings in a later round."""
     config = RoundConfig()
     return choose_training(
@@ -196,7 +195,7 @@ def main() -> int:
     warnings.simplefilter("ignore")
     is_met = True
     for part in options.parts:
-        with tempfile.TemporaryDirectory() as directory, threadpool_limits(1):
+        with tempfile.TemporaryDirectory() as directory:
             for title, ratio, limit in PARTS[part](options, Path(directory)):
                 print(f"{title:<68} {ratio:5.2f}{f'  (limit {limit:g})' if limit else ''}", flush=True)
                 is_met &= limit is None or ratio <= limit
