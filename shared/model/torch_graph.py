@@ -63,13 +63,17 @@ def normalizations(module: Any) -> dict[str, Any]:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Make the block's random numbers reproducible, and restore the caller's random state afterward."""
+    """Make the block's random numbers and convolutions reproducible, and restore the caller's state afterward."""
     # Each GPU has its own generator. Asking for them must not start CUDA.
     gpus = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)
     with _TORCH_LOCK, torch.random.fork_rng(devices=gpus):
         for generator in (torch.default_generator, *(torch.cuda.default_generators[gpu] for gpu in gpus)):
             generator.manual_seed(seed)
-        yield
+        was_deterministic, torch.backends.cudnn.deterministic = torch.backends.cudnn.deterministic, True
+        try:
+            yield
+        finally:
+            torch.backends.cudnn.deterministic = was_deterministic
 
 
 class TorchGraph:
@@ -115,6 +119,7 @@ class TorchGraph:
             norm.momentum = 1 - optimizers.MOVING_STATISTIC_MOMENTUM
         self._anchor: dict[int, Any] = {}
         self._slots: dict[str, Any] = {}
+        self._mode: tuple[bool, bool] | None = None
 
     def get_signature_list(self) -> dict[str, dict[str, list[str]]]:
         """Return the signatures, listing only the inputs that `Model` must look up: the optimizer's constants."""
@@ -137,13 +142,22 @@ class TorchGraph:
 
         return run
 
+    def _in_mode(self, *, training: bool, live: bool = False) -> Any:
+        """Return the module in this mode. Setting it in every step would take a tenth of a GPU's step."""
+        if self._mode != (training, live):
+            self._mode = training, live
+            self._module.train(training)
+            for norm in self._frozen_norms if live else self._norms:
+                norm.eval()
+        return self._module
+
     def _infer(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
-        return {"scores": self._to_card_shape(forward(self._module.eval(), self._card.inputs, feeds))}
+        return {"scores": self._to_card_shape(forward(self._in_mode(training=False), self._card.inputs, feeds))}
 
     def _evaluate(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
         feeds = self._without_padding(feeds)
         inputs = self._card.inputs
-        raw = forward(self._module.eval(), inputs, feeds)
+        raw = forward(self._in_mode(training=False), inputs, feeds)
         loss = float(self._loss(raw, feeds)) * len(feeds["w"])
         if self._card.metric is Metric.LOSS:
             return {"loss": loss, "score": loss}
@@ -164,11 +178,9 @@ class TorchGraph:
     def _train(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
         """Take one step by the rule in `optimizers`."""
         batch = self._without_padding(feeds)
-        self._module.train()
         # PyTorch rejects the batch statistics of a single example, which the last batch of an epoch may be.
         live = feeds["live"].item() and len(batch["w"]) > 1
-        for norm in self._frozen_norms if live else self._norms:
-            norm.eval()
+        self._in_mode(training=True, live=bool(live))
         with torch.enable_grad():
             raw = forward(self._module, self._card.inputs, batch)
             if IS_REHEARSED_INPUT in batch:
