@@ -43,8 +43,13 @@ def test_state_machines_and_protocol_modules_import_no_io_libraries() -> None:
 
 @pytest.mark.long
 def test_sources_use_no_private_names_of_third_party_libraries() -> None:
-    """They change with any release. paho has no public way to send only a PINGREQ, and its minor version is pinned."""
-    assert foreign_private_names() == [("shared/mqtt/paho_fixes.py", "_send_simple_command")]
+    """They change with any release. paho has no public way to send only a PINGREQ, and its minor version is pinned.
+
+    PyTorch documents its ``_foreach_`` functions, and its oldest supported version has no other names for them.
+    """
+    assert [found for found in foreign_private_names() if not found[1].startswith("_foreach_")] == [
+        ("shared/mqtt/paho_fixes.py", "_send_simple_command")
+    ]
 
 
 def test_version_string_is_defined_in_only_one_source_file() -> None:

@@ -123,11 +123,8 @@ async def test_an_uncompared_candidate_waits_for_a_promotion(fleet: Fleet) -> No
 class TyingEvaluator(Evaluator):
     """A validation set on which all versions tie. The harness's model cannot be run."""
 
-    def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
-        return {card.metric: RELEASE_SCORE, "loss": 0.5}
-
-    def count(self, file: bytes, card: ModelCard) -> None:
-        return None
+    def evaluate_and_count(self, file: bytes, card: ModelCard, query: object) -> tuple[dict[str, float], None]:
+        return {card.metric: RELEASE_SCORE, "loss": 0.5}, None
 
 
 @pytest.mark.long_cases
