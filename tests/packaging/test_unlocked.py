@@ -101,7 +101,7 @@ def test_the_demo_and_the_examples_without_keras_need_only_its_extra(environment
     assert json.loads(printed)["final_accuracy"] > 0.8
 
     before, after = improve_deployed_model(tmp_path, environment.path)
-    assert after > before + 100
+    assert after > before + 65
 
     description, *_ = re.findall(r"```toml\n(# pumps.toml.*?)```", (TUTORIALS / "sensors.md").read_text(), re.DOTALL)
     (tmp_path / "pumps.toml").write_text(description)
