@@ -75,7 +75,7 @@ class _Stored:
 
 @dataclass(frozen=True, slots=True)
 class ConstantGraph:
-    """How to make that file from any version of a model. It refers to the file only by positions.
+    """The layout of one signature with constant weights. It holds only positions, so it fits every version of a model.
 
     Attributes:
         stored: the tensors whose values are in the file, by index. A variable's handle stands for its first value.
@@ -97,23 +97,26 @@ class ConstantGraph:
     def find(cls, file: bytes | memoryview, signature: str) -> ConstantGraph | None:
         """Return None if the signature's convolutions are small, or if it needs a loop or changes a variable.
 
-        A file with a frozen base gains little, and its copy would be large.
+        Also return None for a file with a frozen base, which gains little, and whose copy would be large.
 
         Raises:
             ValueError: the file is corrupt.
         """
         root = Table.root(file, b"TFL3")
-        signatures = {each.vector(_SIGNATURE_KEY, "u1").tobytes(): each for each in root.entries(_SIGNATURES)}
+        signatures = {table.vector(_SIGNATURE_KEY, "u1").tobytes(): table for table in root.entries(_SIGNATURES)}
         if b"base" in signatures or (definition := signatures.get(signature.encode())) is None:
             return None
         graph = root.entry(_SUBGRAPHS, definition.integer(_SIGNATURE_SUBGRAPH, "<u4"))
         if _count_multiplications(root, graph) < MIN_MULTIPLICATIONS:
             return None
         stored, computed, remaining = _split(root, graph)
-        if any(each.code in (_READ_VARIABLE, _ASSIGN_VARIABLE, _IF, _WHILE) for each in remaining):
+        if any(operator.code in (_READ_VARIABLE, _ASSIGN_VARIABLE, _IF, _WHILE) for operator in remaining):
             return None
         results = {output for _, _, output in computed}
-        used = {*graph.vector(_OUTPUTS, "<i4").tolist(), *(tensor for each in remaining for tensor in each.inputs)}
+        used = {
+            *graph.vector(_OUTPUTS, "<i4").tolist(),
+            *(tensor for operator in remaining for tensor in operator.inputs),
+        }
         kept_operators = np.array([operator.table.position for operator in remaining])
         return cls(
             stored=stored,
@@ -159,7 +162,9 @@ def _count_multiplications(root: Table, graph: Table) -> int:
 
 
 def _operators(root: Table, graph: Table, only: Collection[int] = ()) -> Iterator[_Operator]:
-    codes = [max(each.integer(_SMALL_CODE, "i1"), each.integer(_CODE, "<i4")) for each in root.entries(_OPERATOR_CODES)]
+    codes = [
+        max(entry.integer(_SMALL_CODE, "i1"), entry.integer(_CODE, "<i4")) for entry in root.entries(_OPERATOR_CODES)
+    ]
     for table in graph.entries(_OPERATORS):
         if (index := table.integer(_CODE_INDEX, "<u4")) >= len(codes):
             raise ValueError("an operator has no code")
@@ -206,8 +211,10 @@ def _may_compute(graph: Table, operator: _Operator) -> bool:
 def _first_values(root: Table, initializer: Table) -> dict[bytes, _Stored | None]:
     """Return the constant that each variable starts with, by the variable's name."""
     operators = list(_operators(root, initializer))
-    names = {index: each.variable for each in operators if each.code == _VAR_HANDLE for index in each.outputs}
-    assigned = [each.inputs for each in operators if each.code == _ASSIGN_VARIABLE]
+    names = {
+        index: operator.variable for operator in operators if operator.code == _VAR_HANDLE for index in operator.outputs
+    }
+    assigned = [operator.inputs for operator in operators if operator.code == _ASSIGN_VARIABLE]
     places = {value: _find_stored(root, initializer, value) for value in {value for _, value in assigned}}
     return {names[handle]: places[value] for handle, value in assigned if handle in names}
 
