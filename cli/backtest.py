@@ -17,7 +17,7 @@ from fleetfed.cli import durations, output
 from fleetfed.cli.data_options import text_options, zone_option
 from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.listing import RESULTS_MARKER
+from fleetfed.shared.data.formats.listing import RESULTS_MARKER
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR
 from fleetfed.shared.system import extras

@@ -31,7 +31,7 @@ def _parse_input_range(_context: click.Context, _option: click.Parameter, texts:
 def _parse_columns(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[str, ...]:
     if not text:
         return ()
-    from fleetfed.shared.data.columns import parse_columns
+    from fleetfed.shared.data.formats.columns import parse_columns
 
     return parse_columns(text)
 

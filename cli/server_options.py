@@ -129,12 +129,12 @@ def read_inputs(
 
 
 def _in_utf8(path: Path, encoding: str) -> bytes:
-    from fleetfed.shared.data import files
-    from fleetfed.shared.data.text_files import read_blocks
+    from fleetfed.shared.data.formats.errors import data_errors
+    from fleetfed.shared.data.text.lines import read_blocks
 
     if not encoding or path.suffix.lower() in (".npz", ".npy", ".parquet"):
         return path.read_bytes()
-    with files.data_errors(path):
+    with data_errors(path):
         text = "".join(read_blocks(path, encoding)).encode()
     return gzip.compress(text, mtime=0) if path.suffix.lower() == ".gz" else text
 

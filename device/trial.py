@@ -36,7 +36,7 @@ from fleetfed.device.training.trainer import Signals, Trained, Trainer, Training
 from fleetfed.device.training.work import CheckData, CheckRuntime
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
-from fleetfed.shared.data.retention import EARLIEST_VALID_UNIX_SECONDS
+from fleetfed.shared.data.formats.retention import EARLIEST_VALID_UNIX_SECONDS
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import memory

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.shared.data.numbered_names import NUMBERED_LINE_PATTERN, names_by_number
+from fleetfed.shared.data.formats.folders.numbered_names import NUMBERED_LINE_PATTERN, names_by_number
 from fleetfed.shared.errors import ConfigError
 
 _MAX_LABEL_FILE_BYTES: Final = 1 << 20

@@ -11,12 +11,12 @@ from fleetfed.models.assembly.built import BuiltModel, check_same_batch_size
 from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.shared.data.rehearsal import stored_examples
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.flatbuffer import Table
 from fleetfed.shared.model.write_back import original_of, write_back
 from fleetfed.shared.system import extras
+from fleetfed.shared.training.rehearsal import stored_examples
 from fleetfed.shared.wire import limits
 
 IMPORT_OPTIONS: Final = (

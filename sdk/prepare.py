@@ -23,6 +23,7 @@ from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -147,7 +148,7 @@ def prepare_run(
     return with_names(Run(model=standardized.data, card=standardized.card))
 
 
-def sample_examples(sources: Sequence[DataSource], model: BuiltModel) -> list[datasets.Examples]:
+def sample_examples(sources: Sequence[DataSource], model: BuiltModel) -> list[Examples]:
     """Return the examples of the first few readable sources, to show their scale.
 
     The result is empty if the model takes any scale, or if the examples do not fit it.
@@ -162,7 +163,7 @@ def sample_examples(sources: Sequence[DataSource], model: BuiltModel) -> list[da
         return []
 
 
-def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datasets.Examples]:
+def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[Examples]:
     """Return each device's examples, with its ``data.scale`` applied."""
     devices = []
     for source in sources:
@@ -170,7 +171,7 @@ def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datas
         data = (whole := source.load(card)).take(np.arange(len(whole)))
         is_bytes = data.x.dtype == np.uint8
         needs_scaling = not is_bytes and data.scales != (1.0,)
-        devices.append(datasets.Examples(data.batch(np.arange(len(data)))[0] if needs_scaling else data.x, data.y))
+        devices.append(Examples.of(data.batch(np.arange(len(data)))[0] if needs_scaling else data.x, data.y))
         # Bytes are never standardized, so all pictures would fill the memory for nothing.
         if is_bytes and not has_baseline(card):
             break

@@ -15,11 +15,11 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privac
 from fleetfed.models import keras_source
 from fleetfed.models.assembly.built import scaled_on_device
 from fleetfed.models.builder import BuiltModel
-from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.statistics import statistics
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.statistics import Statistics
+from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Scaling, Task

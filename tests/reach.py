@@ -68,7 +68,7 @@ _BUILDER: Final = (
     "sdk/run.py",
     "sdk/simulation/rounds.py",
     "sdk/standardize.py",
-    "shared/data/keras_data.py",
+    "shared/data/formats/python/keras_data.py",
 )
 _PYTORCH: Final = (
     *_MODEL_FILES,
@@ -77,8 +77,8 @@ _PYTORCH: Final = (
     "device/training/*",
     "sdk/flower.py",
     "sdk/pytorch.py",
-    "shared/data/tokens.py",
-    "shared/data/torch_data.py",
+    "shared/data/fitting/tokens.py",
+    "shared/data/formats/python/torch_data.py",
 )
 
 _JOINING: Final = (

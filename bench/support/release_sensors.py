@@ -21,7 +21,7 @@ from fleetfed.sdk.backtest.replay import FIRST_RELEASE_ROUNDS, ROUNDS_PER_LATER_
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.machine_statistics import measure_for_classes
+from fleetfed.shared.data.fitting.machine_statistics import measure_for_classes
 from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, MachineExamples, choose_windows
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording

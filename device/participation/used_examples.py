@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from fleetfed.device.storage.records import Answer, AnswerOutcome
-from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.splitting.fingerprints import Fingerprints
 from fleetfed.shared.system.files import write_atomic
 
 

@@ -20,9 +20,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fleetfed.shared.data import store
-from fleetfed.shared.data.box_stored import Boxes, pack_boxes
-from fleetfed.shared.data.retention import DatedRows
+from fleetfed.shared.data.fitting.box_stored import Boxes, pack_boxes
+from fleetfed.shared.data.formats import example_store
+from fleetfed.shared.data.formats.retention import DatedRows
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system.database import add_missing, transaction
@@ -173,12 +173,12 @@ class Examples:
 
     def _insert(self, examples: Sequence[dict[str, Array]]) -> None:
         now = time.time()
-        rows = [(now, _class_of(example), store.pack(example)) for example in examples]
+        rows = [(now, _class_of(example), example_store.pack(example)) for example in examples]
         with self._transaction() as connection:
             latest = connection.execute("SELECT arrays FROM examples ORDER BY id DESC LIMIT 1").fetchone()
             # The examples of one call come from the same arrays, so they have the same form.
             actual = _describe(examples[0])
-            stored = store.unpack(latest[0]) if latest else examples[0]
+            stored = example_store.unpack(latest[0]) if latest else examples[0]
             if _has_boxes(stored) and not _has_boxes(examples[0]):
                 raise ConfigError(
                     f"{self._directory}: the stored examples have boxes, but the new one has none. Pass `boxes`, "
@@ -205,26 +205,30 @@ class Examples:
     @contextmanager
     def _transaction(self, *, create: bool = False) -> Iterator[sqlite3.Connection]:
         """Open the store for one transaction. No connection is kept, so threads and forks are safe."""
-        file = self._directory / store.DATABASE_FILE_NAME
+        file = self._directory / example_store.DATABASE_FILE_NAME
         try:
             if create and not file.exists():
                 self._directory.mkdir(mode=0o750, parents=True, exist_ok=True)
                 DISK.sync(self._directory.parent)
             address = f"{file.as_uri()}?mode={'rwc' if create else 'rw'}"
-            opened = sqlite3.connect(address, uri=True, timeout=store.LOCK_TIMEOUT_SECONDS, isolation_level=None)
+            opened = sqlite3.connect(
+                address, uri=True, timeout=example_store.LOCK_TIMEOUT_SECONDS, isolation_level=None
+            )
             with closing(opened) as connection:
                 # Deleting the journal is the commit, and only EXTRA makes that deletion durable.
                 connection.executescript("PRAGMA synchronous = EXTRA; PRAGMA secure_delete = ON")
                 with transaction(connection):
                     (version,) = connection.execute("PRAGMA user_version").fetchone()
-                    if version not in (0, store.SCHEMA_VERSION):
-                        raise StorageError(f"{file}: expected version {store.SCHEMA_VERSION}, found version {version}")
+                    if version not in (0, example_store.SCHEMA_VERSION):
+                        raise StorageError(
+                            f"{file}: expected version {example_store.SCHEMA_VERSION}, found version {version}"
+                        )
                     if create or not version:
-                        add_missing(connection, store.SCHEMA_SQL)
+                        add_missing(connection, example_store.SCHEMA_SQL)
                     if not version:
                         self._set_permissions(file)
                         connection.execute("INSERT INTO retention (keep, keep_days, keep_per_class) VALUES (0, 0, 0)")
-                        connection.execute(f"PRAGMA user_version = {store.SCHEMA_VERSION}")
+                        connection.execute(f"PRAGMA user_version = {example_store.SCHEMA_VERSION}")
                     yield connection
         except (sqlite3.Error, OSError, ValueError) as error:
             remedy = "Check the directory's permissions and free space. If the store is corrupt, rename the directory"
@@ -233,7 +237,7 @@ class Examples:
 
 def _expire(connection: sqlite3.Connection, now: float) -> None:
     """Save the time, and delete expired examples. Call this before examples with the time ``now`` are inserted."""
-    keep_seconds = store.keep_seconds(connection)
+    keep_seconds = example_store.keep_seconds(connection)
     if not keep_seconds:
         return
     stored = _DATED_ROWS.read_clock(connection, now)

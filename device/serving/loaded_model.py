@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES, Anomaly, detect, statistics_in
-from fleetfed.shared.data.inputs import takes_raw_bytes
+from fleetfed.shared.data.fitting.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import detections
 from fleetfed.shared.model.boxes import Objects

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.device.training import window_score
-from fleetfed.shared.data.machine_statistics import MachineStatistics
+from fleetfed.shared.data.fitting.machine_statistics import MachineStatistics
 
 MAX_THRESHOLD_EXAMPLES: Final = 1000
 """A threshold is computed from at most this many of the latest held-out examples."""

@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.device.config import DeviceConfig
-from fleetfed.shared.data import cache, listing, sources, store
-from fleetfed.shared.data.feature_store import FeatureStore
+from fleetfed.shared.data import sources
+from fleetfed.shared.data.formats import cache, example_store, listing
 from fleetfed.shared.data.isolation import ReadFailedError, read_isolated
 from fleetfed.shared.system.logs import warn_once
+from fleetfed.shared.training.feature_store import FeatureStore
 
 _log = logging.getLogger(__name__)
 
@@ -65,7 +66,9 @@ def sweep(config: DeviceConfig, stop: threading.Event) -> None:
         except Exception as error:  # noqa: BLE001
             warn_once(_log, f"cannot delete the cached copies of deleted examples: {error}")
         for _ in range(math.ceil(SWEEP_INTERVAL_SECONDS / STORE_SWEEP_INTERVAL_SECONDS)):
-            if stop.wait(min(SWEEP_INTERVAL_SECONDS, STORE_SWEEP_INTERVAL_SECONDS)) or (path and store.is_store(path)):
+            if stop.wait(min(SWEEP_INTERVAL_SECONDS, STORE_SWEEP_INTERVAL_SECONDS)) or (
+                path and example_store.is_store(path)
+            ):
                 break
 
 

@@ -13,14 +13,14 @@ from fleetfed.device.training.trainer import InterruptedCheckError
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.features import Batches, uncached
-from fleetfed.shared.data.machine_statistics import find_without_rare_peaks
+from fleetfed.shared.data.fitting.machine_statistics import find_without_rare_peaks
 from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.series import SHORT_HISTORY_SECONDS
+from fleetfed.shared.training.features import Batches, uncached
 
 _WINDOWS_PER_CHUNK: Final = 16
 

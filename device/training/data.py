@@ -13,19 +13,20 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.aggregate.outliers import drop_outliers
-from fleetfed.shared.data import box_rows, dataset, sources
-from fleetfed.shared.data.columns import note_unnamed
+from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.feature_store import FeatureStore
-from fleetfed.shared.data.features import Batches, FeatureCache, uncached
+from fleetfed.shared.data.fitting import box_rows
+from fleetfed.shared.data.formats.columns import note_unnamed
 from fleetfed.shared.data.load_stats import LOAD_STATS
+from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.examples import has_readings
-from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, blocks, part_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.system.console import printable
+from fleetfed.shared.training.feature_store import FeatureStore
+from fleetfed.shared.training.features import Batches, FeatureCache, uncached
 
 _log = logging.getLogger(__name__)
 

@@ -15,7 +15,6 @@ import numpy as np
 from fleetfed.device.training.trainer import TrainingCancelledError
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.example_names import name_examples
-from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.errors import DATA_MISTAKES, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Output, Task
@@ -30,6 +29,7 @@ from fleetfed.shared.model.mistakes import (
 )
 from fleetfed.shared.model.scores import answers_of, target_of
 from fleetfed.shared.model.table import FLOAT32
+from fleetfed.shared.training.features import Batches, uncached
 
 _SAMPLE_EXAMPLES: Final = 128
 _CONFIRMATION_EXAMPLES: Final = 512

@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.machine_statistics import measure_trend_variances
+from fleetfed.shared.data.fitting.machine_statistics import measure_trend_variances
 from fleetfed.shared.model.arrays import Array
 
 SCORED_LAST_ROWS_PER_WINDOW: Final = 5

@@ -11,7 +11,7 @@ import numpy as np
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.targets import UNUSED_LABELS_NOTE
+from fleetfed.shared.data.fitting.targets import UNUSED_LABELS_NOTE
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.attachments import MAX_REHEARSAL_EXAMPLES
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task

@@ -13,9 +13,9 @@ from fleetfed.sdk.backtest.playback import STATES, MachineLog
 from fleetfed.sdk.backtest.replay import FLEET, Backtest
 from fleetfed.sdk.backtest.summary import Summary, Table, percent
 from fleetfed.sdk.backtest.timeline import WEEK_SECONDS, format_duration
+from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.recording import Stretch
 from fleetfed.shared.data.readings.windows import DAY_SECONDS, row_of
-from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.model.arrays import Array
 
 _FALSE_ALARM_OR_OUTAGE_FRACTION_TO_WARN: Final = 0.25

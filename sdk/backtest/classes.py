@@ -11,10 +11,10 @@ import numpy as np
 from fleetfed.sdk.backtest.playback import class_names
 from fleetfed.sdk.backtest.replay import ALONE, FLEET, Backtest
 from fleetfed.sdk.backtest.summary import Summary, Table, percent, verdict
+from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.examples import classify_stretches, label_windows
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.windows import row_of
-from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 

@@ -12,13 +12,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from fleetfed.shared.data.names import name_key
-from fleetfed.shared.data.readings import log_times
-from fleetfed.shared.data.readings.layout import LABEL_KEYS, TIME_KEYS, Layout, best_matches, channel_name, split_unit
-from fleetfed.shared.data.readings.log_records import UNNAMED_COLUMN
+from fleetfed.shared.data.names import first_names, name_key
+from fleetfed.shared.data.readings.logs import log_times
+from fleetfed.shared.data.readings.logs.layout import (
+    LABEL_KEYS,
+    TIME_KEYS,
+    Layout,
+    best_matches,
+    channel_name,
+    split_unit,
+)
+from fleetfed.shared.data.readings.logs.records import UNNAMED_COLUMN
 from fleetfed.shared.data.readings.selection import MACHINE_KEYS, TAG_KEYS, key_of
 from fleetfed.shared.data.sensor_config import ChannelSource
-from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 
 _LABEL_WORDS: Final = frozenset({"label", "anomaly", "fault", "failure", "changepoint"})

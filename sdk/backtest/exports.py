@@ -15,18 +15,18 @@ from fleetfed.sdk.backtest.columns import Hints
 from fleetfed.sdk.backtest.grouping import Part, group_parts
 from fleetfed.sdk.backtest.proposal import propose
 from fleetfed.shared import toml_text
-from fleetfed.shared.data import files, listing
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings import log_times
-from fleetfed.shared.data.readings.layout import Layout, split_unit
-from fleetfed.shared.data.readings.log_reader import LogReader, drop_ambiguous
-from fleetfed.shared.data.readings.log_records import read_batches
-from fleetfed.shared.data.readings.logs import complete_sources
+from fleetfed.shared.data.formats import listing
+from fleetfed.shared.data.formats.errors import data_errors
+from fleetfed.shared.data.names import first_names
+from fleetfed.shared.data.readings.logs import complete_sources, log_times
+from fleetfed.shared.data.readings.logs.layout import Layout, split_unit
+from fleetfed.shared.data.readings.logs.reader import LogReader, drop_ambiguous
+from fleetfed.shared.data.readings.logs.records import read_batches
 from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS_CHANNEL, Cause, Skipped
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.sensor_config import ChannelSource
-from fleetfed.shared.data.text_files import count_lines, read_blocks
-from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.data.text.lines import count_lines, read_blocks
 from fleetfed.shared.errors import ConfigError, DataError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Series
@@ -155,7 +155,7 @@ def _open_logs(paths: Sequence[Path], config: DataConfig, notes: list[str]) -> l
         if not path.is_dir():
             log_files.append(path)
             continue
-        with files.data_errors(path):
+        with data_errors(path):
             entries = sorted(listing.files(path))
         for name, size, _ in entries:
             file = path / name
@@ -267,7 +267,7 @@ def _read(
     cell_units: dict[str, str] = {}
     for index, log in enumerate(logs):
         path = log.layout.path
-        with files.data_errors(path):
+        with data_errors(path):
             line_count = count_lines(read_blocks(path, log.layout.config.encoding))
         reader = LogReader(
             log.layout, log.sources, skipped, channels=channels, label=log.label, max_bytes=None, units=cell_units

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from fleetfed.sdk.backtest.timeline import WEEK_SECONDS
-from fleetfed.shared.data.readings.log_reader import LogReader
+from fleetfed.shared.data.readings.logs.reader import LogReader
 from fleetfed.shared.model.arrays import Array
 
 

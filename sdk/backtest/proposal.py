@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from fleetfed.sdk.backtest.columns import Hints
+from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.stuck import is_switch
-from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import MAX_CHANNELS, MAX_WINDOW_ROWS

@@ -24,10 +24,10 @@ from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.examples import MachineExamples
 from fleetfed.shared.data.readings.recording import Recording
 from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE
-from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard

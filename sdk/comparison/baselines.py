@@ -20,13 +20,13 @@ from fleetfed.device.training.pace import measure_rate, rate_factors
 from fleetfed.device.training.trainer import Floats, TrainingDeclinedError
 from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel, Round
-from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.system.logs import warn_once
+from fleetfed.shared.training.class_weights import apply_class_weights, class_weights
+from fleetfed.shared.training.features import FeatureCache
 from fleetfed.shared.wire.messages import Training
 
 _log = logging.getLogger(__name__)

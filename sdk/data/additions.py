@@ -9,10 +9,11 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.sdk.data.datasets import VALIDATION_FRACTION, Examples, pool
-from fleetfed.shared.data import fingerprints
+from fleetfed.sdk.data.datasets import VALIDATION_FRACTION, pool
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.places import stretches
+from fleetfed.shared.data.examples import Examples
+from fleetfed.shared.data.splitting import fingerprints
+from fleetfed.shared.data.splitting.places import stretches
 from fleetfed.shared.model.arrays import Array, blocks
 
 _NEW: Final = -1

@@ -17,11 +17,16 @@ from numpy.typing import NDArray
 
 from fleetfed.sdk.data import pieces, schemes
 from fleetfed.sdk.data.schemes import Indices
-from fleetfed.shared.data import box_rows, dataset, listing, media, places, sources, store
-from fleetfed.shared.data.box_layout import is_export
+from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
-from fleetfed.shared.data.holdout import HELD_OUT, TRAINING
+from fleetfed.shared.data.examples import Examples
+from fleetfed.shared.data.fitting import box_rows
+from fleetfed.shared.data.formats import example_store, listing
+from fleetfed.shared.data.formats.folders import media
+from fleetfed.shared.data.formats.folders.boxes.layout import is_export
 from fleetfed.shared.data.readings.examples import has_readings
+from fleetfed.shared.data.splitting import places
+from fleetfed.shared.data.splitting.holdout import HELD_OUT, TRAINING
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
@@ -44,62 +49,20 @@ WINDOW_SAMPLES: Final = 128
 _STRIDE_SAMPLES: Final = WINDOW_SAMPLES // 2
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Examples:
-    """Examples with their labels or targets, as in a `Dataset`.
 
-    Attributes:
-        x: shape (n, ...).
-        y: shape (n, ...); class indices are int32 of shape (n,).
-        w: sample weights, or None.
-        places: the `PLACE_DTYPE` of each example; None if FleetFed has cut none of them.
-    """
 
-    x: NDArray[Any]
-    y: NDArray[Any]
-    w: NDArray[Any] | None = None
-    places: NDArray[Any] | None = None
-
-    def __len__(self) -> int:
-        return int(self.y.shape[0])
-
-    def take(self, indices: Indices) -> Examples:
-        """Return the examples at ``indices``."""
-        optional = (None if values is None else values[indices] for values in (self.w, self.places))
-        return Examples(self.x[indices], self.y[indices], *optional)
-
-    @property
-    def arrays(self) -> tuple[Any, ...]:
-        """The examples as ``(x, y, sample_weight)``, with None for what is missing. They keep their places."""
-        return places.attach((self.x, self.y if self.y.size else None, self.w), self.places)
-
-    def save(self, path: Path) -> None:
-        """Write an ``.npz`` for a device or the coordinator. Other users cannot read a new file."""
-        path.parent.mkdir(parents=True, exist_ok=True)
-        arrays: dict[str, Any] = {name: self.x[name] for name in self.x.dtype.names or ()} or {"x": self.x}
-        for stem, values in (("y", self.y), (SAMPLE_WEIGHT_NAME, self.w)):
-            if values is not None and values.size:
-                arrays |= {f"{stem}_{name}": values[name] for name in values.dtype.names or ()} or {stem: values}
-        if self.places is not None:
-            arrays[places.PLACES_ARRAY_NAME] = self.places
-        with open(path, "wb", opener=private_opener) as file:
-            np.savez(file, **arrays)
-
-    @property
-    def strata(self) -> NDArray[np.int32]:
-        """Return the class of each example, or the decile of a numeric target."""
-        if box_rows.are_boxes(self.y):
-            return box_rows.main_classes(self.y)
-        targets = [self.y[name] for name in self.y.dtype.names or ()] or [self.y]
-        targets = [
-            np.unique(y, return_inverse=True)[1].reshape(y.shape) if y.dtype.kind in "OUSb" else y for y in targets
-        ]
-        for y in targets:
-            if y.ndim == 1 and y.dtype.kind in "iu":
-                return y
-        first = targets[0].reshape(len(self), -1)[:, :1].ravel()
-        ranks = np.argsort(np.argsort(first, kind="stable"), kind="stable")
-        return (10 * ranks // max(len(ranks), 1)).astype(np.int32) if first.size else np.zeros(len(self), np.int32)
+def strata(examples: Examples) -> NDArray[np.int32]:
+    """Return the class of each example, or the decile of a numeric target."""
+    if box_rows.are_boxes(examples.y):
+        return box_rows.main_classes(examples.y)
+    targets = [examples.y[name] for name in examples.y.dtype.names or ()] or [examples.y]
+    targets = [np.unique(y, return_inverse=True)[1].reshape(y.shape) if y.dtype.kind in "OUSb" else y for y in targets]
+    for y in targets:
+        if y.ndim == 1 and y.dtype.kind in "iu":
+            return y
+    first = targets[0].reshape(len(examples), -1)[:, :1].ravel()
+    ranks = np.argsort(np.argsort(first, kind="stable"), kind="stable")
+    return (10 * ranks // max(len(ranks), 1)).astype(np.int32) if first.size else np.zeros(len(examples), np.int32)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -201,7 +164,7 @@ def read_whole(path: Path, card: ModelCard | None, data_config: DataConfig, note
     """Read one source, and add any remarks to ``notes``. Raise `ConfigError` if it is missing or does not fit."""
     data = dataset.load(replace(data_config, path=path, max_mib=_MAX_FILE_MIB), card)
     notes += (f"{path}: {note}" for note in data.notes)
-    return Examples(data.x, data.y, data.weights(), data.places)
+    return Examples.of(data.x, data.y, data.weights(), data.places)
 
 
 def complete_card(file: bytes, card: ModelCard, source: str, data_config: DataConfig | None) -> ModelCard:
@@ -237,7 +200,7 @@ def check_exists(source: str) -> None:
 
 def is_per_device(path: Path) -> bool:
     """Return whether a path is a directory for `device_files`, and not a single source such as images by class."""
-    if not path.is_dir() or store.is_store(path) or is_export(path):
+    if not path.is_dir() or example_store.is_store(path) or is_export(path):
         return False
     return bool(_device_sources(path)) or not (_has_media(path) or _has_classes(path))
 
@@ -255,7 +218,7 @@ def _device_sources(directory: Path) -> list[Path]:
 
 
 def _is_source(directory: Path) -> bool:
-    return store.is_store(directory) or is_export(directory) or _has_classes(directory)
+    return example_store.is_store(directory) or is_export(directory) or _has_classes(directory)
 
 
 def _has_classes(directory: Path) -> bool:
@@ -325,7 +288,7 @@ def pool(parts: Sequence[Examples]) -> Examples:
     weights = [part.w for part in parts if part.w is not None]
     x = np.concatenate([part.x for part in parts])
     y = np.concatenate([part.y for part in parts])
-    return Examples(x, y, np.concatenate(weights) if weights else None)
+    return Examples.of(x, y, np.concatenate(weights) if weights else None)
 
 
 def _split_off_validation(examples: Examples, rng: np.random.Generator) -> tuple[Examples, Examples]:
@@ -372,8 +335,8 @@ def _load_builtin_archive(path: Path, partitioning: PartitionConfig, rng: np.ran
         with np.load(path, allow_pickle=False) as arrays:
             names = set(arrays.files)
             if {"x_train", "y_train", "x_test", "y_test"} <= names:
-                training = Examples(arrays["x_train"], arrays["y_train"].astype(np.int32))
-                validation = Examples(arrays["x_test"], arrays["y_test"].astype(np.int32))
+                training = Examples.of(arrays["x_train"], arrays["y_train"].astype(np.int32))
+                validation = Examples.of(arrays["x_test"], arrays["y_test"].astype(np.int32))
                 # A random fifth of the test set gives nearly the same score in a fifth of the time.
                 validation = validation.take(np.sort(rng.permutation(len(validation))[:2000]))
                 max_examples = partitioning.per_device or _MNIST_EXAMPLES_PER_DEVICE
@@ -404,7 +367,7 @@ def digits() -> Examples:
         from sklearn.datasets import load_digits
 
         x, y = load_digits(return_X_y=True)
-    return Examples((np.asarray(x, np.float32) / 16).reshape(-1, 8, 8, 1), np.asarray(y).astype(np.int32))
+    return Examples.of((np.asarray(x, np.float32) / 16).reshape(-1, 8, 8, 1), np.asarray(y).astype(np.int32))
 
 
 def _partition(
@@ -430,7 +393,7 @@ def _partition(
         case _:
             raise ConfigError(f"unknown partitioning scheme {partitioning.scheme!r}: use dirichlet, shards or iid")
     parts = pieces.partition(
-        scheme, training.strata, training.places, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE
+        scheme, strata(training), training.places, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE
     )
     if max_examples:
         parts = schemes.limit(parts, max(max_examples, MIN_EXAMPLES_PER_DEVICE), rng)
@@ -463,7 +426,9 @@ def partition_by_volunteer(
             continue
         y = np.full(len(windows), arrays["activity"][recording], np.int32)
         last_samples = starts[recording] + WINDOW_SAMPLES - 1 + _STRIDE_SAMPLES * np.arange(len(windows))
-        entry = Examples(windows, y, places=places.of_windows(last_samples, WINDOW_SAMPLES, label=y, stretch=recording))
+        entry = Examples.of(
+            windows, y, places=places.of_windows(last_samples, WINDOW_SAMPLES, label=y, stretch=recording)
+        )
         if rng.random() < VALIDATION_FRACTION:
             held_out.append(entry)
         else:
@@ -503,4 +468,4 @@ def _join(recordings: list[Examples]) -> Examples:
     x = np.concatenate([recording.x for recording in recordings])
     y = np.concatenate([recording.y for recording in recordings])
     cut_at = np.concatenate([recording.places for recording in recordings if recording.places is not None])
-    return Examples(x, y, places=cut_at)
+    return Examples.of(x, y, places=cut_at)

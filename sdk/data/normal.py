@@ -7,7 +7,7 @@ import numpy as np
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.machine_statistics import MachineStatistics
+from fleetfed.shared.data.fitting.machine_statistics import MachineStatistics
 from fleetfed.shared.data.readings.examples import has_readings, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.errors import ConfigError

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.sdk.data.schemes import Indices, Labels
-from fleetfed.shared.data.places import stretches
+from fleetfed.shared.data.splitting.places import stretches
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 

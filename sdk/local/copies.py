@@ -13,12 +13,12 @@ import numpy as np
 
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.additions import Additions, count_new
-from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.local.layout import COORDINATOR_ID, FleetDirectory, write_json
 from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset, can_hold_out
-from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.data.examples import Examples
+from fleetfed.shared.data.names import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 

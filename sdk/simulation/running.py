@@ -28,10 +28,10 @@ from fleetfed.sdk.simulation.rounds import SimulatedRounds
 from fleetfed.sdk.simulation.server import PlannedRound, SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.control.limits import limit_warnings
-from fleetfed.shared.data.places import PlacedArrays
-from fleetfed.shared.data.rehearsal import agreement_warnings
+from fleetfed.shared.data.splitting.places import PlacedArrays
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.training.rehearsal import agreement_warnings
 from fleetfed.shared.wire.metric import BestScore, Score, baseline_warnings
 
 _TASKS_PER_WORKER: Final = 4

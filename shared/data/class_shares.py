@@ -13,8 +13,9 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data import box_rows, fingerprints
-from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.data.fitting import box_rows
+from fleetfed.shared.data.fitting.targets import Targets
+from fleetfed.shared.data.splitting import fingerprints
 from fleetfed.shared.model.arrays import Array, blocks, output_named
 from fleetfed.shared.model.card import Task
 

@@ -8,9 +8,9 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.data import listing
 from fleetfed.shared.data.dataset import Dataset, Indices
-from fleetfed.shared.data.fingerprints import of_records
+from fleetfed.shared.data.formats import listing
+from fleetfed.shared.data.splitting.fingerprints import of_records
 from fleetfed.shared.system.console import printable
 
 _MAX_QUOTED_VALUES: Final = 3

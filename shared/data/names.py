@@ -1,9 +1,9 @@
-"""Compare the names of classes, columns and other things that people write in several ways."""
+"""Compare and list the names of classes, columns and other things that people write in several ways."""
 
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 
 def name_key(name: str) -> str:
@@ -27,3 +27,9 @@ def distinct_names(names: Iterable[str]) -> list[str]:
     for name in names:
         spellings.setdefault(name_key(name), unicodedata.normalize("NFC", name).strip())
     return list(spellings.values())
+
+
+def first_names(names: Sequence[str]) -> str:
+    """Return the first few names, for a message."""
+    shown = ", ".join(repr(name[:40]) for name in names[:6])
+    return shown if len(names) <= 6 else f"{shown} and {len(names) - 6} more"

@@ -1,4 +1,4 @@
-"""Choose the reader for ``data.path``, and detect changes of its examples."""
+"""Find a source's format, read it and collect its examples. Also detect changes of a source."""
 
 from __future__ import annotations
 
@@ -8,56 +8,66 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from fleetfed.shared.data import files, functions, listing, media, records, store
-from fleetfed.shared.data.box_directory import read_boxes
-from fleetfed.shared.data.box_layout import Layout, has_exports
-from fleetfed.shared.data.box_names import files_above
-from fleetfed.shared.data.box_stored import with_class_numbers
+from fleetfed.shared.data.collect import Batches, collect
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.content import Content
-from fleetfed.shared.data.fingerprints import Fingerprints, of_records
+from fleetfed.shared.data.examples import Examples
+from fleetfed.shared.data.fitting.targets import Targets
+from fleetfed.shared.data.formats import example_store, listing, registry
+from fleetfed.shared.data.formats.errors import data_errors
+from fleetfed.shared.data.formats.folders import media
+from fleetfed.shared.data.formats.folders.boxes.class_lists import files_above
+from fleetfed.shared.data.formats.python import functions
+from fleetfed.shared.data.formats.python.values import as_examples
+from fleetfed.shared.data.formats.registry import NamesColumns
 from fleetfed.shared.data.intake import Intake
-from fleetfed.shared.data.names import distinct_names
-from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.data.text_table import first_names
-from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.data.names import distinct_names, first_names
+from fleetfed.shared.data.splitting.fingerprints import Fingerprints
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.chance import embedding_advice
 from fleetfed.shared.model.untrained import is_untrained
 
 
-def read(intake: Intake, path: Path, targets: Targets) -> Content:
-    """Read the examples at a path.
+def read(config: DataConfig, targets: Targets, arrays: object = None) -> tuple[Examples, Intake]:
+    """Return the processed examples of a source or of ``arrays``, and the `Intake` that counted the skipped ones.
 
     Raises:
         DataError: The examples are missing, corrupt or ambiguous.
+        ConfigError: A setting is wrong.
     """
-    with files.data_errors(path):
-        if store.is_store(path):
-            batches = with_class_numbers(store.batches(path, intake), intake, targets)
-            return functions.join(batches, intake, targets)
-        if path.is_dir():
-            return _read_directory(intake, path, targets)
-        if records.is_records(path, intake.config.encoding):
-            return records.read(intake, path, targets)
-        return files.read(intake, path, targets)
+    intake = Intake(config, "the arrays" if arrays is not None else config.function or str(config.path))
+    batches = _read_batches(intake, targets, arrays)
+    if config.processing:
+        # The memory limit applies to what the function makes of examples that are in memory already.
+        examples = batches if isinstance(batches, Examples) else collect(batches, intake, targets)
+        if intake.unusable:
+            intake.check_unusable(examples.count(intake.where), final=True)
+        batches = functions.process(config, examples, targets)
+        intake.where = f"{intake.where} after {config.processing}"
+        intake.owns_arrays = False
+    return collect(batches, intake, targets), intake
 
 
-def _read_directory(intake: Intake, path: Path, targets: Targets) -> Content:
-    if targets.objects or (targets.card is None and has_exports(path)):
-        return read_boxes(intake, path, targets)
-    if not targets.needed and has_exports(path) and (pictures := Layout(path, intake.config.encoding).pictures):
-        return media.read_entries(intake, path, pictures, targets)
-    return media.read(intake, path, targets)
+def _read_batches(intake: Intake, targets: Targets, arrays: object) -> Batches:
+    config = intake.config
+    if arrays is not None:
+        return as_examples(arrays, config, targets, intake.where)
+    if config.function:
+        return functions.read(intake, targets)
+    if config.path is None:
+        raise ConfigError("no data source is configured; set `path` to a file or `function` to module:name")
+    intake.owns_arrays = True
+    with data_errors(config.path):
+        return collect(registry.find(config.path, config, targets).read(intake, config.path, targets), intake, targets)
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
     """Return the names of a table's input columns; empty if the source is not a readable table."""
-    if config.path is not None:
-        with suppress(DataError), files.data_errors(config.path):
-            if records.is_records(config.path, config.encoding):
-                return records.read_columns(config, config.path, targets)
-    return files.read_columns(config, targets)
+    if config.path is not None and config.path.is_file():
+        with suppress(DataError), data_errors(config.path):
+            if isinstance(reader := registry.find(config.path, config, targets), NamesColumns):
+                return reader.read_columns(config, config.path, targets)
+    return ()
 
 
 def with_sample_rate(card: ModelCard, config: DataConfig) -> ModelCard:
@@ -108,23 +118,10 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
         ValueError: The examples are missing or corrupt.
     """
     try:
-        with files.data_errors(path):
-            if store.is_store(path):
-                return store.fingerprints(path)
-            if path.is_dir():
-                return _directory_fingerprints(path, config.encoding)
-            if records.is_records(path, config.encoding):
-                return records.read_fingerprints(config, path)
-            return files.read_fingerprints(config, path)
+        with data_errors(path):
+            return registry.find(path, config, Targets()).read_fingerprints(config, path)
     except DataError as error:
         raise ValueError(str(error)) from error
-
-
-def _directory_fingerprints(path: Path, encoding: str) -> Fingerprints:
-    if has_exports(path):
-        layout = Layout(path, encoding)
-        return of_records(map(layout.record, layout.labeled))
-    return of_records(entry for entry in listing.files(path) if media.is_media(entry[0]))
 
 
 def stamp(config: DataConfig) -> tuple[object, ...]:
@@ -136,8 +133,8 @@ def stamp(config: DataConfig) -> tuple[object, ...]:
 
 def _stamp(path: Path) -> object:
     try:
-        if store.is_store(path):
-            return store.stamp(path)
+        if example_store.is_store(path):
+            return example_store.stamp(path)
         if path.is_dir():
             total = 0
             for entry in listing.files(path):

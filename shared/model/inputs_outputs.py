@@ -142,7 +142,7 @@ class Output:
         padding: the steps that count neither in the loss nor in a metric, or None.
         autoencodes: whether the input is the target if the data has none.
         forecasts: whether the target is a later row of the only input, or several such rows.
-        next_token: whether each step's target is the following token of the input; see `fleetfed.shared.data.tokens`.
+        next_token: whether each step's target is the following token of the input.
         custom_target: shape of one example's target if the task is `Task.CUSTOM`.
         steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
         mean, std: constants with which the file unstandardizes each value of a flattened regression output; may be

@@ -18,9 +18,9 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.cloud_coordinator.authority.enrollment import store as registry
 from fleetfed.device import Examples
 from fleetfed.gateway.storage import journal
-from fleetfed.shared.data import store as examples
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.formats import example_store as examples
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 
 

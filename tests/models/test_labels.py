@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.models.labels import packed_labels, parse_labels
-from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.untrained import is_untrained
 

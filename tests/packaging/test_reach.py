@@ -90,7 +90,7 @@ def test_table_has_the_test_modules_that_the_makefile_names(suite):
     ("path", "reached", "spared"),
     [
         ("cloud_coordinator/coordinator/release/log.py", {"test-rest", "test-slow"}, BUILDER | HOSTS | CONTAINERS),
-        ("shared/data/csv_rows.py", {"test-rest", "test-slow", "test-arm"}, BUILDER | HOSTS),
+        ("shared/data/formats/csv_rows.py", {"test-rest", "test-slow", "test-arm"}, BUILDER | HOSTS),
         ("models/importer/trainable.py", BUILDER | {"test-converters", "test-arm"}, HOSTS),
         ("models/autodiff/convolutions.py", BUILDER | {"test-converters", "test-arm"}, HOSTS),
         ("cli/join/command.py", HOSTS | CONTAINERS, BUILDER),

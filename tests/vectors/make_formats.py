@@ -36,6 +36,13 @@ _REPLIES = {
 and the card take them instead."""
 _VIEWS = {"_AnyPresence"}
 """Classes that are never encoded. They only read a part of another class."""
+_MOVED = {
+    "shared.data.formats.example_store": "shared.data.store",
+    "shared.data.formats.retention": "shared.data.retention",
+    "shared.data.readings.logs.reader": "shared.data.readings.log_reader",
+    "shared.training.feature_store": "shared.data.feature_store",
+}
+"""The name under which the released descriptions know a module that has moved."""
 _PACKAGES = ("shared", "device", "gateway", "broker", "cloud_coordinator", "models", "sdk")
 _DECODED = re.compile(
     r"(?:codec\.decode|decoded_document|Encoded|(?:config|schema)\.build)\((?:\w+, )?(_?[A-Z]\w+)[,)]"
@@ -98,6 +105,7 @@ def describe() -> list[str]:
         if not (whole or decoded or _STORED.search(text)) or re.search(r"\.(mqtt|models)\.", name):
             continue
         module = importlib.import_module(f"fleetfed.{name}")
+        name = _MOVED.get(name, name)
         for key, value in vars(module).items():
             own = isinstance(value, type) and value.__module__ == module.__name__
             if key in decoded or (own and (whole or hasattr(value, "decode") or key == "MessageKind")):
@@ -106,7 +114,8 @@ def describe() -> list[str]:
                 lines.add(f"layout {name}.{key}: {value.format}")
             elif isinstance(value, str) and not key.startswith("__") and "CREATE TABLE" in value:
                 # Several roles have a package `storage`, so its tables are named after the role.
-                owner = name.partition(".")[0] if path.parent.name == "storage" else path.parent.name
+                packages = name.split(".")[:-1]
+                owner = packages[0 if packages[-1] == "storage" else -1]
                 lines.update(_sqlite_columns(owner, value))
             elif type(value).__name__ == "Table" and hasattr(value, "columns"):
                 lines.update(

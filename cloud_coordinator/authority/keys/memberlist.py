@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.shared import config
-from fleetfed.shared.data.cells import is_gap, parse_number
 from fleetfed.shared.data.config import DEFAULT_ENCODING, check_encoding
 from fleetfed.shared.data.names import name_key
-from fleetfed.shared.data.text_files import UNDECODABLE, explain_undecodable, read_blocks
-from fleetfed.shared.data.text_table import TextTable
+from fleetfed.shared.data.text.lines import UNDECODABLE, explain_undecodable, read_blocks
+from fleetfed.shared.data.text.numbers import is_gap, parse_number
+from fleetfed.shared.data.text.table import TextTable
 from fleetfed.shared.errors import ConfigError
 
 MEMBER_COLUMNS: Final = ("id", "role", "site", "upstream", "owner", "days", "hosts")

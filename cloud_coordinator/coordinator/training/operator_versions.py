@@ -26,7 +26,6 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import (
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.rebuilt import in_fleets_file
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import (
     ConfigError,
     LocalProtocolError,
@@ -41,6 +40,7 @@ from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
 from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.patch.file_patch import make_file_patch
+from fleetfed.shared.training.rehearsal import measure_agreement
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card, unwrap

@@ -25,9 +25,9 @@ from fleetfed.shared.aggregate.meta import (
     meta_words,
 )
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
+from fleetfed.shared.training.class_weights import class_weights
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import (

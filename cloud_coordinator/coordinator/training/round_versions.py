@@ -27,11 +27,11 @@ from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
 from fleetfed.shared.control.limits import Limit
-from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import (
     ConfigError,
 )
 from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.training.rehearsal import measure_agreement
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Plan, Robust
 

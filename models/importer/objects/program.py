@@ -18,8 +18,7 @@ from fleetfed.models.importer.objects.trained_logits import TrainedLogits, find_
 from fleetfed.models.importer.objects.yolov5 import YoloV5
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.models.importer.trainable import Trainable
-from fleetfed.shared.data.names import find_name
-from fleetfed.shared.data.text_table import first_names
+from fleetfed.shared.data.names import find_name, first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.card import MAX_FEATURE_VALUES_PER_EXAMPLE, Input, Output, Task

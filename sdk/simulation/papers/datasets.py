@@ -13,8 +13,9 @@ import numpy as np
 
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import partition
-from fleetfed.shared.data import dataset, listing
+from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.formats import listing
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 

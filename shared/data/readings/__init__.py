@@ -4,6 +4,6 @@
 Both give a `recording` for each machine. `windows` cuts it for training and for results, and `examples` chooses the
 windows to train on. `stuck` recognizes a sensor that repeats its value. `faults` decides which readings do not expire.
 
-`selection` picks a channel's records. For a log, `layout` finds the roles of the columns, and `log_reader` collects
-what `log_records`, `log_times` and `log_numbers` parse.
+`selection` picks a channel's records. For a log, `logs.layout` finds the roles of the columns, and `logs.reader`
+collects what `logs.records` streams.
 """

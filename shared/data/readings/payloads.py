@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
 
-from fleetfed.shared.data.cells import parse_json, parse_number
+from fleetfed.shared.data.text.numbers import parse_json, parse_number
 
 MAX_PAYLOAD_BYTES: Final = 64 << 10
 _MAX_BATCH_RECORDS: Final = 1000

@@ -22,6 +22,7 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.shared.data.formats.retention import CLOCK_SCHEMA_SQL, DatedRows, RetentionClock
 from fleetfed.shared.data.readings.faults import (
     ALARM_KEPT_SECONDS,
     alarm_spans,
@@ -39,7 +40,6 @@ from fleetfed.shared.data.readings.recording import (
     Stretch,
 )
 from fleetfed.shared.data.readings.thinning import drop_priority
-from fleetfed.shared.data.retention import CLOCK_SCHEMA_SQL, DatedRows, RetentionClock
 from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem, StorageError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system import salvage

@@ -21,7 +21,7 @@ from fleetfed.device.participation.readiness import Condition, Conditions, Hardw
 from fleetfed.device.storage.records import AnswerOutcome
 from fleetfed.device.training.trainer import TrainingDeclinedError
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.fingerprints import count_new
+from fleetfed.shared.data.splitting.fingerprints import count_new
 from fleetfed.shared.wire.messages import DeclineReason
 
 

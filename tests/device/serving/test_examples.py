@@ -25,9 +25,9 @@ from fleetfed.device.config import ReadyConfig
 from fleetfed.device.participation.readiness import Conditions
 from fleetfed.device.storage.records import AnswerOutcome
 from fleetfed.device.training.data import TrainingData
-from fleetfed.shared.data import store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, StorageError
 from tests.shared.data.examples import TWO, X, card, detector
 
@@ -57,7 +57,9 @@ def test_stored_examples_load_with_class_indices_and_scaled_uint8_values(tmp_pat
     assert y.tolist() == [2, 0, 1]
     assert (len(examples), examples.counts()) == (3, {"sun": 1, "rain": 1, "thunderstorm": 1})
     assert not [
-        path for path in (tmp_path / "new", tmp_path / "new" / store.DATABASE_FILE_NAME) if path.stat().st_mode & 0o007
+        path
+        for path in (tmp_path / "new", tmp_path / "new" / example_store.DATABASE_FILE_NAME)
+        if path.stat().st_mode & 0o007
     ]
 
 
@@ -232,11 +234,11 @@ def test_killed_writer_loses_no_committed_examples_during_concurrent_reads(tmp_p
 
 def cut_power(directory: Path, copy: Path) -> None:
     """Copy a store while a transaction has overwritten a part of its file."""
-    with closing(sqlite3.connect(directory / store.DATABASE_FILE_NAME)) as connection:
-        before = (directory / store.DATABASE_FILE_NAME).read_bytes()
+    with closing(sqlite3.connect(directory / example_store.DATABASE_FILE_NAME)) as connection:
+        before = (directory / example_store.DATABASE_FILE_NAME).read_bytes()
         connection.execute("PRAGMA cache_size = 1")
         connection.execute("UPDATE examples SET arrays = zeroblob(length(arrays))")
-        assert (directory / store.DATABASE_FILE_NAME).read_bytes() != before
+        assert (directory / example_store.DATABASE_FILE_NAME).read_bytes() != before
         shutil.copytree(directory, copy)
 
 
@@ -272,7 +274,7 @@ def test_a_device_needs_only_read_access_through_the_group() -> None:
 
 def test_corrupt_store_raises_errors_in_both_writer_and_reader(tmp_path: Path) -> None:
     examples = Examples(tmp_path)
-    (tmp_path / store.DATABASE_FILE_NAME).write_bytes(b"garbage" * 1000)
+    (tmp_path / example_store.DATABASE_FILE_NAME).write_bytes(b"garbage" * 1000)
     with pytest.raises(StorageError, match="rename the directory"):
         examples.add([1])
     with pytest.raises(DataError, match="rename the directory"):
@@ -320,4 +322,4 @@ def test_store_is_closed_to_others_and_open_to_the_group_of_a_shared_directory(
     tmp_path.chmod(directory_mode)
     os.umask(umask)
     Examples(tmp_path).add([1])
-    assert (tmp_path / store.DATABASE_FILE_NAME).stat().st_mode & 0o777 == file_mode
+    assert (tmp_path / example_store.DATABASE_FILE_NAME).stat().st_mode & 0o777 == file_mode

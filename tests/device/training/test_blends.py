@@ -28,9 +28,9 @@ from fleetfed.models.export.graph import Operator
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.features import uncached
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.teacher import read_teacher
+from fleetfed.shared.training.features import uncached
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 pytestmark = pytest.mark.filterwarnings("ignore:the data lacks")

@@ -18,9 +18,9 @@ from fleetfed_testing.waiting import eventually
 
 from fleetfed.device import Examples
 from fleetfed.device.training import caches
-from fleetfed.shared.data import pictures
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.formats.folders import pictures
 from fleetfed.shared.wire.messages import READING_DATA, Training
 from tests.shared.data.examples import card, write_image
 

@@ -61,7 +61,7 @@ def test_an_error_that_passes_without_a_change_to_the_file_is_not_remembered(
     write(tmp_path / "d.csv", 10)
     data = TrainingData(DataConfig(path=tmp_path / "d.csv"))
     with monkeypatch.context() as broken:
-        broken.setattr("fleetfed.shared.data.files.read", fail)
+        broken.setattr("fleetfed.shared.data.formats.registry.find", fail)
         with pytest.raises((ConfigError, MemoryError)):
             data.read(CARD)
     assert sum(map(len, data.read(CARD))) == 10

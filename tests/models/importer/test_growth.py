@@ -11,10 +11,10 @@ import fleetfed
 from fleetfed.models.export.graph import Operator, encode, interpreter_of
 from fleetfed.models.loader import load_model
 from fleetfed.sdk.run import Run
-from fleetfed.shared.data.rehearsal import stored_examples
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.model.write_back import write_back
+from fleetfed.shared.training.rehearsal import stored_examples
 
 ORIGINAL = DIGITS_INT8.read_bytes()
 

@@ -3,13 +3,13 @@
 import numpy as np
 
 from fleetfed.sdk.data.additions import Additions, count_new
-from fleetfed.sdk.data.datasets import Examples
-from fleetfed.shared.data import places
+from fleetfed.shared.data.examples import Examples
+from fleetfed.shared.data.splitting import places
 
 
 def examples(numbers, y=None):
     x = np.asarray(numbers, np.float32)[:, None]
-    return Examples(x, np.asarray(x[:, 0] % 3 if y is None else y, np.int32))
+    return Examples.of(x, np.asarray(x[:, 0] % 3 if y is None else y, np.int32))
 
 
 def numbers(part):
@@ -46,7 +46,7 @@ def test_repeated_inputs_keep_their_numbers_on_each_side():
 
 def test_new_windows_that_share_a_row_with_earlier_ones_are_left_out():
     log = examples(range(40), [0] * 40)
-    log = Examples(log.x, log.y, places=places.of_windows(np.arange(40), 4))
+    log = Examples.of(log.x, log.y, places=places.of_windows(np.arange(40), 4))
     device, validation = divide(log, [log.take(np.arange(10))], log.take(np.arange(13, 20)))
     assert numbers(validation) == set(range(13, 20))
     assert numbers(device) == {*range(10), *range(23, 40)}

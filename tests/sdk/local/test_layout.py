@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.device.config import load as load_device
 from fleetfed.gateway.config import load as load_gateway
 from fleetfed.sdk.client.control import OperatorConfig
-from fleetfed.sdk.data.datasets import Examples
+from fleetfed.shared.data.examples import Examples
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
@@ -131,6 +131,6 @@ def test_directory_and_examples_are_private_whatever_the_umask(tmp_path: Path, b
         directory.path.mkdir(mode=before)
     directory.prepare()
     directory.release()
-    Examples(np.zeros((2, 3)), np.zeros(2)).save(directory.path / "d-1" / "data.npz")
+    Examples.of(np.zeros((2, 3)), np.zeros(2)).save(directory.path / "d-1" / "data.npz")
     assert directory.path.stat().st_mode & 0o777 == after
     assert not list(readable_by_others(directory.path))

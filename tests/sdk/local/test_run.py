@@ -25,7 +25,7 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.client.models import fetch_model
-from fleetfed.sdk.data.datasets import Examples
+from fleetfed.shared.data.examples import Examples
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.run import Options, run_fleet
 

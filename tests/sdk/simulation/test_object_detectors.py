@@ -10,10 +10,11 @@ from fleetfed_testing.object_detectors import FAMILIES, model, squares
 import fleetfed
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.sdk.run import Run
-from fleetfed.shared.data import dataset, features
+from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.training import features
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*classes that are not trained", "ignore:.*has learned little")
 
@@ -76,7 +77,7 @@ def test_metric_that_devices_would_count_is_rejected() -> None:
 
 def test_features_that_outgrow_their_cache_give_the_same_run() -> None:
     cached = simulated(rounds=1, validation=TEST)
-    with mock.patch("fleetfed.shared.data.feature_store.FeatureStore.free_bytes", return_value=0):
+    with mock.patch("fleetfed.shared.training.feature_store.FeatureStore.free_bytes", return_value=0):
         uncached = simulated(rounds=1, validation=TEST)
     assert (uncached.sha256, uncached.metrics) == (cached.sha256, cached.metrics)
 

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from fleetfed_testing.small_models import with_output
 
-from fleetfed.shared.data import array_files
 from fleetfed.shared.data.class_shares import Shares, quotas
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.formats import array_files
 from fleetfed.shared.model.card import Task
 from tests.shared.data.examples import card, write_image
-from tests.shared.data.test_media import write_wav
+from tests.shared.data.formats.folders.test_media import write_wav
 
 NAMES = "a", "b", "c"
 MODEL = card(shape=(2,), class_names=NAMES)

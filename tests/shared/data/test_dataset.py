@@ -174,9 +174,9 @@ def test_loading_and_splitting_do_not_duplicate_data_in_memory(
         case "csv":
             # Parsing is slow while it is traced, so this table is small, and so are the blocks.
             monkeypatch.setattr("fleetfed.shared.model.arrays.BLOCK_VALUES", 1000)
-            monkeypatch.setattr("fleetfed.shared.data.text_files._BLOCK_BYTES", 1000)
-            monkeypatch.setattr("fleetfed.shared.data.table_header._SAMPLED_CHARS", 1000)
-            monkeypatch.setattr("fleetfed.shared.data.inputs._MAX_SAMPLED_VALUES", 1000)
+            monkeypatch.setattr("fleetfed.shared.data.text.lines._BLOCK_BYTES", 1000)
+            monkeypatch.setattr("fleetfed.shared.data.text.header._SAMPLED_CHARS", 1000)
+            monkeypatch.setattr("fleetfed.shared.data.fitting.inputs._MAX_SAMPLED_VALUES", 1000)
             source, model = DataConfig(path=tmp_path / "d.csv"), with_output(model, task=Task.REGRESSION, shape=(1,))
             header = ",".join(f"p{n}" for n in range(256))
             (tmp_path / "d.csv").write_text(f"label,{header}\n" + (",".join("1" * 257) + "\n") * 800)

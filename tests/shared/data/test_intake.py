@@ -21,9 +21,10 @@ import soundfile
 from pyarrow import parquet
 
 from fleetfed.device import Examples
-from fleetfed.shared.data import sources, store
+from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.errors import DataError, DataProblem
 from tests.shared.data.examples import card, write_image
 
@@ -225,7 +226,7 @@ def test_example_with_the_error_code_of_a_sensor_is_skipped(tmp_path: Path, code
 
 @pytest.mark.parametrize("dtype", [b"<z8", b"(,8", b"f,("])
 def test_store_row_with_a_corrupt_dtype_is_skipped(tmp_path: Path, dtype: bytes) -> None:
-    config, row = write("store", tmp_path, *examples()), store.pack({"x": np.zeros(2)}).replace(b"<f8", dtype)
+    config, row = write("store", tmp_path, *examples()), example_store.pack({"x": np.zeros(2)}).replace(b"<f8", dtype)
     with closing(sqlite3.connect(tmp_path / "data.store/examples.db")) as connection, connection:
         connection.execute("UPDATE examples SET arrays = ? WHERE id = 1", (row,))
     assert read(config, "skipped 1 ") == list(range(1, 20))
@@ -253,11 +254,11 @@ def root_page(path: Path, name: str) -> int:
 
 def test_store_with_a_corrupt_index_keeps_its_examples_and_fingerprints(tmp_path: Path) -> None:
     config, path = write("store", tmp_path, *examples()), tmp_path / "data.store/examples.db"
-    before = sources.stamp(config), store.fingerprints(path.parent).tolist()
+    before = sources.stamp(config), example_store.fingerprints(path.parent).tolist()
     with path.open("r+b") as file:
         file.seek(root_page(path, "by_time"))
         file.write(bytes(4096))
-    assert (sources.stamp(config), store.fingerprints(path.parent).tolist()) == before
+    assert (sources.stamp(config), example_store.fingerprints(path.parent).tolist()) == before
     assert len(load(config, CARD)) == 20
 
 

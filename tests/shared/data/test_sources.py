@@ -18,7 +18,7 @@ from fleetfed.device import CurrentModel, Examples
 from fleetfed.sdk.data import datasets
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.fingerprints import count_new
+from fleetfed.shared.data.splitting.fingerprints import count_new
 from tests.shared.data.examples import write_image
 
 KINDS = ("images", "store", ".parquet", ".jsonl")

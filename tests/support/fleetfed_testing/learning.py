@@ -63,7 +63,7 @@ def learn(
     for number, examples in enumerate(fleet):
         own = directory / str(number)
         own.mkdir(exist_ok=True)
-        datasets.Examples(examples.x, examples.y).save(own / "data.npz")
+        datasets.Examples.of(examples.x, examples.y).save(own / "data.npz")
         data = DataConfig(path=own / "data.npz", holdout=0.0)
         trainers.append(
             TfliteTrainer(DeviceConfig(identity=own, state=own, broker=DeviceEndpoint(host="localhost"), data=data))

@@ -9,8 +9,8 @@ from contextlib import closing
 
 from fleetfed.cloud_coordinator.authority.enrollment.store import EnrollmentStore
 from fleetfed.device.storage.ledger import Ledger
-from fleetfed.shared.data import store as example_store
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.readings.recording import ALARM_LABEL
 from fleetfed.shared.data.readings.store import list_machines, read_recording

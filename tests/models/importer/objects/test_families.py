@@ -10,13 +10,13 @@ from fleetfed_testing.deployed import changed, imported
 from fleetfed_testing.object_detectors import FAMILIES, NAMES, model, original, squares, ssd, yolo
 
 from fleetfed.models.export.graph import interpreter_of
-from fleetfed.shared.data.rehearsal import measure_agreement, read_rehearsal
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.detection_scores import count_boxes, f1_score
 from fleetfed.shared.model.detections import agreement, detect, pairwise_iou
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.write_back import write_back
+from fleetfed.shared.training.rehearsal import measure_agreement, read_rehearsal
 
 PICTURES, Y = squares(64)
 X = PICTURES / np.float32(255)

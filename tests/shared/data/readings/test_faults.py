@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from fleetfed_testing.pumps import START
 
+from fleetfed.shared.data.formats.retention import RetentionClock
 from fleetfed.shared.data.readings.faults import fault_spans, is_kept, kept_spans
 from fleetfed.shared.data.readings.recording import ALARM_LABEL, OPEN_END_UNIX_SECONDS, READING_DTYPE, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
-from fleetfed.shared.data.retention import RetentionClock
 
 UNITS = {"flow": ""}
 MAX_BYTES = 300_000

@@ -1,0 +1,1 @@
+"""Read each format of ``data.path``. `registry` lists them, and states what a reader provides."""

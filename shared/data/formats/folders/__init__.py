@@ -1,0 +1,1 @@
+"""Read directories of pictures or recordings."""

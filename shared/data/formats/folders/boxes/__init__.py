@@ -1,0 +1,1 @@
+"""Find and parse the boxes of pictures."""

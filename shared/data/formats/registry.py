@@ -1,0 +1,58 @@
+"""The formats of ``data.path``. A new format is one module and one row of `FORMATS`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, Protocol, runtime_checkable
+
+from fleetfed.shared.data.collect import Batches
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.fitting.targets import Targets
+from fleetfed.shared.data.formats import array_files, csv_rows, json_lines, parquet, stored_examples
+from fleetfed.shared.data.formats.errors import check_file
+from fleetfed.shared.data.formats.folders import directory
+from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.splitting.fingerprints import Fingerprints
+
+
+class Format(Protocol):
+    """A reader of one kind of source. Its functions may raise whatever `errors.data_errors` explains."""
+
+    @property
+    def SUFFIXES(self) -> tuple[str, ...]:  # noqa: N802 - a module's constant
+        """The suffixes by which commands find such files in a directory. The content decides how one is read."""
+
+    def matches(self, path: Path, config: DataConfig, targets: Targets) -> bool:
+        """Return whether a path has this format."""
+
+    def read(self, intake: Intake, path: Path, targets: Targets) -> Batches:
+        """Return the examples for `collect`. Report an unusable one with `Intake.skip`."""
+
+    def read_fingerprints(self, config: DataConfig, path: Path) -> Fingerprints:
+        """Return a number for each example, without holding the examples in memory. A device counts new ones."""
+
+
+@runtime_checkable
+class NamesColumns(Protocol):
+    """What a `Format` adds if its inputs may be named columns."""
+
+    def read_columns(self, config: DataConfig, path: Path, targets: Targets) -> tuple[str, ...]:
+        """Return the names of the input columns."""
+
+
+FORMATS: Final[tuple[Format, ...]] = (
+    stored_examples,
+    directory,
+    parquet,
+    array_files,
+    json_lines,
+    csv_rows,
+)
+"""The first format that matches a path reads it."""
+
+
+def find(path: Path, config: DataConfig, targets: Targets) -> Format:
+    """Return the format of a path. Raise `DataError` or `OSError` if it is missing, empty or a pipe."""
+    if not path.is_dir():
+        check_file(path)
+    return next((each for each in FORMATS if each.matches(path, config, targets)), FORMATS[-1])

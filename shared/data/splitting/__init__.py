@@ -1,0 +1,1 @@
+"""Decide which examples train, and which are held out."""

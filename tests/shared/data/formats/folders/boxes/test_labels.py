@@ -1,0 +1,212 @@
+"""Directories of pictures with YOLO label files."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.box_exports import write_export
+from fleetfed_testing.object_detectors import NAMES, model, squares
+from PIL import ExifTags, Image
+
+from fleetfed.device.training.data import TrainingData
+from fleetfed.models.importer.examples import read_examples
+from fleetfed.sdk.data import datasets
+from fleetfed.shared.data import sources
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import Dataset, load
+from fleetfed.shared.data.fitting.box_rows import main_classes
+from fleetfed.shared.errors import DataError
+
+X, Y = squares(12)
+BOX = "0 .5 .5 .25 .25\n"
+
+
+def read(path: Path, **settings: Any) -> Dataset:
+    return load(DataConfig(path=path, **settings), model("ssd", *NAMES).card)
+
+
+@pytest.fixture
+def export(tmp_path: Path) -> Path:
+    return write_export(tmp_path / "export", X, Y)
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ("images", "labels", "labels/classes.txt"),
+        ("images/train", "labels/train", "classes.txt"),
+        ("train/images", "train/labels", "classes.txt"),
+        ("obj_train_data", "obj_train_data", "obj.names"),
+        (".", ".", "classes.txt"),
+        ("images", "labels", "../classes.txt"),
+    ],
+)
+@pytest.mark.long
+def test_export_in_each_layout_is_one_source_with_all_boxes(tmp_path: Path, layout: tuple[str, ...]) -> None:
+    root = write_export(tmp_path / "door", X, Y, *layout)
+    data = read(root)
+    assert (data.x.tolist(), data.y.tolist(), data.notes) == (X.tolist(), Y.tolist(), ())
+    assert datasets.paths_of(root) == datasets.paths_of(tmp_path) == {"door": root}
+    np.testing.assert_array_equal(data.all_origins, sources.read_fingerprints(DataConfig(), root))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("classes.txt", "\ufeffBlue\r\ngreen\r\nred\r\nunused\r\n\r\n"),
+        ("data.yaml", "nc: 3\nnames: ['blue', \"green\",\n  red, 'a, #b'\n]  # it's all\n\nroboflow:\n  version: 1"),
+        ("data.yaml", "names:\n- blue\n# comment\n- green\n- red\nnc: 3"),
+        ("own.yml", "names: # classes\n  2: red\n  0: blue\n  1: 'green'\npath: ."),
+        ("data.yaml", "names: {0: blue, 1: green, 2: red}"),
+        ("notes.json", '{"categories": [{"id":2, "name":"red"}, {"id":0, "name":"blue"}, {"id":1, "name":"green"}]}'),
+    ],
+)
+def test_classes_in_another_order_are_matched_by_name(export: Path, file: str, text: str) -> None:
+    (export / "classes.txt").unlink()
+    (export / file).write_bytes(text.encode())
+    np.testing.assert_array_equal(read(export).y[..., 0], (2 - Y[..., 0]) * (Y[..., 3] > 0))
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "message"),
+    [
+        ("classes.txt", "cat\ndog\nfox", "not one of the model's classes: 'red'.*Give it the model's name in"),
+        ("data.yaml", "names: [blue]", "list different classes"),
+        ("data.yaml", "names: coco.names", "Replace the file by a classes.txt"),
+    ],
+)
+def test_names_that_cannot_be_matched_reject_the_export(export: Path, file: str, text: str, message: str) -> None:
+    (export / file).write_text(text)
+    with pytest.raises(DataError, match=message):
+        read(export)
+
+
+def test_named_data_for_a_model_without_names_asks_for_its_label_file(export: Path) -> None:
+    card = model().card
+    assert card.objects
+    card = replace(card, outputs=(replace(card.output, objects=replace(card.objects, names=())),))
+    with pytest.raises(DataError, match="--label-file"):
+        load(DataConfig(path=export), card)
+
+
+@pytest.mark.long_cases
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("0 .5 .5 .2", "expected 5 numbers"),
+        ("red .5 .5 .2 .2", "expected 5 numbers"),
+        ("0 .5 .5 .2 .2 .9", "without confidences"),
+        ("0 .7 .7 .1 .1 .9 1", "keypoints or polygons"),
+        ("0 16 16 8 8", "Divide pixels"),
+        ("0 .8 .8 .9 .9", "not its corners"),
+        ("0 nan .5 .2 .2", "not within the picture"),
+        ("0 .5 .5 0 .2", "above 0"),
+        ("3 .5 .5 .2 .2", "class 3 has no name"),
+        ("\0\0\0\0", "expected 5 numbers"),
+    ],
+)
+def test_bad_line_skips_its_picture_and_is_named(export: Path, line: str, message: str) -> None:
+    (export / "labels/003.txt").write_text(f"{BOX}\n{line}")
+    data = read(export)
+    assert len(data) == 11
+    assert "003.txt: line 3: " in data.notes[0]
+    assert message in data.notes[0]
+
+
+@pytest.mark.long_cases
+@pytest.mark.parametrize(
+    ("file", "text", "examples", "note"),
+    [
+        ("images/new.png", "", 12, "skipped 1 pictures without a label file"),
+        ("labels/gone.txt", BOX, 12, "ignored 1 label files without a picture"),
+        ("images/003.jpg", "", 11, "Rename or remove one"),
+        pytest.param("labels/003.txt", BOX * 65, 11, "at most 64 boxes, found 65", id="crowd"),
+        ("classes.txt", "", 12, "0 is 'red'"),
+    ],
+)
+def test_odd_file_in_an_export_is_reported(export: Path, file: str, text: str, examples: int, note: str) -> None:
+    (export / file).write_text(text)
+    data = read(export)
+    assert len(data) == examples
+    assert note in data.notes[0]
+
+
+def test_protruding_box_is_clipped_to_the_picture(export: Path) -> None:
+    (export / "labels/011.txt").write_bytes("\ufeff1 .3 .5 .4 .6\r\n2\t.95 .5 .2 .2\r\n".encode())
+    data = read(export)
+    np.testing.assert_allclose(data.y[-1, :2], [[1, 0.3, 0.5, 0.4, 0.6], [2, 0.925, 0.5, 0.15, 0.2]], atol=1e-6)
+    assert len(data.notes) == 1
+
+
+@pytest.mark.long_cases
+@pytest.mark.parametrize("orientation", range(1, 9))
+def test_box_in_the_upright_frame_covers_its_object_in_each_orientation(export: Path, orientation: int) -> None:
+    up = np.zeros((64, 128, 3), np.uint8)
+    up[16:32, :32] = 255
+    side = up.swapaxes(0, 1)
+    stored = [up, up[:, ::-1], up[::-1, ::-1], up[::-1], side, side[::-1], side[::-1, ::-1], side[:, ::-1]]
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = orientation
+    Image.fromarray(stored[orientation - 1].copy()).save(export / "images/turned.jpg", exif=exif)
+    (export / "labels/turned.txt").write_text("0 .125 .375 .25 .25")
+    data = read(export)
+    bright = np.argwhere(data.x[-1, ..., 0] > 127)[:, ::-1]
+    assert [*(bright.mean(axis=0) + 0.5), *(np.ptp(bright, axis=0) + 1)] == list(32 * data.y[-1, 0, 1:])
+
+
+def test_device_with_a_cache_notices_each_change_of_labels_and_names(tmp_path: Path) -> None:
+    root = write_export(tmp_path / "door", X, 0 * Y, names="../classes.txt")
+    data, card = TrainingData(DataConfig(path=root, cache=tmp_path / "cache")), model().card
+    assert "boxes      none\npictures   0 with boxes, 12 empty" in data.describe(card)
+    (root / "labels/000.txt").write_text(BOX * 2)
+    assert "boxes      red: 2\npictures   1 with boxes, 11 empty" in data.describe(card)
+    (root / "labels/001.txt").unlink()
+    assert "skipped 1 pictures" in data.describe(card)
+    (root / "labels/001.txt").write_text(BOX)
+    assert "red: 3" in data.describe(card)
+    (tmp_path / "classes.txt").write_text("blue")
+    assert "blue: 3" in data.describe(card)
+    assert "blue: 3" in data.describe(None)
+
+
+@pytest.mark.long
+def test_export_above_the_memory_limit_yields_the_newest_pictures_of_each_class(tmp_path: Path) -> None:
+    x, y = squares(260)
+    data = read(write_export(tmp_path, x, y), max_mib=1)
+    assert 0.9 * 2**20 < data.x.nbytes + data.y.nbytes <= 2**20
+    kept, classes = main_classes(data.y), main_classes(y)
+    for number in set(classes):
+        np.testing.assert_array_equal(data.y[kept == number], y[classes == number][-sum(kept == number) :])
+
+
+def test_pictures_without_labels_are_rejected_with_the_layout(export: Path) -> None:
+    with pytest.raises(DataError, match="labels/NAME"):
+        read(export / "images")
+
+
+@pytest.mark.parametrize("part", [".", "images"])
+def test_rehearsal_takes_all_pictures_with_or_without_labels(export: Path, part: str) -> None:
+    (export / "labels/001.txt").unlink()
+    data, notes = read_examples(export / part, model().card.inputs)
+    assert (len(data), notes) == (12, [])
+
+
+def test_list_of_another_split_names_the_classes_too(tmp_path: Path) -> None:
+    root = write_export(tmp_path / "door", X, Y, "images/val", "labels/val", "classes.txt")
+    (root / "classes.txt").unlink()
+    (root / "labels/train").mkdir()
+    (root / "labels/train/classes.txt").write_text("blue\ngreen\nred")
+    np.testing.assert_array_equal(read(root).y[..., 0], (2 - Y[..., 0]) * (Y[..., 3] > 0))
+
+
+def test_only_false_alarms_and_a_list_without_a_trained_class_get_notes(tmp_path: Path) -> None:
+    write_export(tmp_path, X, np.zeros_like(Y))
+    (tmp_path / "classes.txt").write_text("Red\ngreen")
+    notes = " ".join(read(tmp_path).notes)
+    assert "only on false alarms" in notes
+    assert "classes.txt lacks 'blue', which the model trains" in notes
