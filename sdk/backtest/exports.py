@@ -19,7 +19,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.formats import listing
 from fleetfed.shared.data.formats.errors import data_errors
 from fleetfed.shared.data.names import first_names
-from fleetfed.shared.data.readings.logs import complete_sources, log_times
+from fleetfed.shared.data.readings.logs import SUFFIXES, complete_sources, log_times
 from fleetfed.shared.data.readings.logs.layout import Layout, split_unit
 from fleetfed.shared.data.readings.logs.reader import LogReader, drop_ambiguous
 from fleetfed.shared.data.readings.logs.records import read_batches
@@ -33,7 +33,6 @@ from fleetfed.shared.model.series import Series
 
 __all__ = ["Exports", "Hints", "read_exports"]
 
-_LOG_SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
 _STRAY_TIMESTAMP_DISTANCE_SECONDS: Final = 365 * 86_400
 _MAX_STRAY_TIMESTAMP_FRACTION: Final = 0.01
 _CHANNEL_EARLY_END_FRACTION_OF_LOG: Final = 0.9
@@ -101,6 +100,7 @@ def read_exports(
         logs, units = _plan_reading(_open_logs(paths, config, notes), hints, series, config, notes)
         notes += _describe_numbers(logs)
         parts = _read(logs, series, units, skipped, progress)
+        notes += (f"{note}." for part in parts for note in part.reader.notes)
     except DataError as error:
         raise ConfigError(str(error)) from error
     groups = group_parts(parts, hints.files, notes) if parts else {}
@@ -159,7 +159,7 @@ def _open_logs(paths: Sequence[Path], config: DataConfig, notes: list[str]) -> l
             entries = sorted(listing.files(path))
         for name, size, _ in entries:
             file = path / name
-            is_table = not _LOG_SUFFIXES.isdisjoint(map(str.lower, file.suffixes))
+            is_table = any(suffix.lower() in SUFFIXES for suffix in file.suffixes)
             if is_table and size and file.stem.upper() not in ("README", "LICENSE"):
                 log_files.append(file)
             else:

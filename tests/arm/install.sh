@@ -47,7 +47,7 @@ if [ "$arch" = armhf ]; then
   # By name, because pip would follow the markers of the processor that it runs on.
   # Debian's paho-mqtt is too old, and its wheel is pure Python.
   wanted=(--no-deps 'paho-mqtt>=2.2,<2.3' 'prometheus-client>=0.20' 'securesystemslib>=1.3,<2' 'tflite-runtime>=2.14' 'tomlkit>=0.13')
-  wanted+=('tuf>=7,<8' urllib3 'webencodings>=0.5.1')
+  wanted+=('tuf>=7,<8' urllib3 'webencodings>=0.6.1')
 else
   wanted=(--constraint "$here/deploy/requirements/constraints.txt" "${here}[device,gateway]")
 fi

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.shared import config
-from fleetfed.shared.data.config import DEFAULT_ENCODING, check_encoding
+from fleetfed.shared.data.config import DEFAULT_ENCODING, find_encoding
 from fleetfed.shared.data.names import name_key
 from fleetfed.shared.data.text.lines import UNDECODABLE, explain_undecodable, read_blocks
 from fleetfed.shared.data.text.numbers import is_gap, parse_number
@@ -31,7 +31,7 @@ def read_members(path: Path, defaults: dict[str, object], encoding: str = DEFAUL
         ConfigError: the table cannot be read, or a line is invalid or a duplicate. The message names the line and the
             remedy. A list is accepted in full or not at all.
     """
-    check_encoding(encoding)
+    find_encoding(encoding)
     try:
         with closing(read_blocks(path, encoding)) as blocks:
             return _parse_members(TextTable(str(path), blocks, key="id"), defaults)

@@ -9,6 +9,8 @@ import numpy as np
 
 from fleetfed.shared.data.fitting import box_rows
 from fleetfed.shared.data.names import first_names, name_key
+from fleetfed.shared.data.text.lines import UNDECODABLE, explain_undecodable
+from fleetfed.shared.data.text.numbers import DoubtError, to_float
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import (
     Array,
@@ -96,7 +98,7 @@ class Targets:
         if isinstance(label, str) and not text.isdigit() and name_key(text) in self._numbers:
             return self.number_of_name(text, count)
         try:
-            value = float(text.replace(",", "."))
+            value = to_float(text.replace(",", "."))
         except ValueError:
             return self.number_of_name(text, count)
         if self.card is None and math.isfinite(value):
@@ -132,6 +134,11 @@ class Targets:
             f"the label {text[:40]!r} is not a number, and the model has no class names; use class indices from 0 to "
             f"{self._classes - 1}, or build the model with --label-file, or with --class-name for each class"
         )
+
+    def check_decoded(self, label: str) -> None:
+        """Raise `DoubtError` if a label may be a class's name in another encoding. Otherwise it is just unknown."""
+        if UNDECODABLE in label and not (self.card and all(map(str.isascii, self.names))):
+            raise DoubtError(explain_undecodable(label))
 
     def in_order(self, columns: tuple[str, ...]) -> tuple[str, ...]:
         """Return a table's label columns. If they are named after the classes, they are in the classes' order."""

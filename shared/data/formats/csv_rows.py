@@ -22,9 +22,9 @@ from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.splitting.fingerprints import Fingerprints
 from fleetfed.shared.data.text import unsupported
 from fleetfed.shared.data.text.blocks import BlockParser
-from fleetfed.shared.data.text.lines import UNDECODABLE, explain_undecodable, read_blocks, read_start
+from fleetfed.shared.data.text.lines import read_blocks, read_start
 from fleetfed.shared.data.text.numbers import DecimalMarks, DoubtError, parse_number, parse_plain
-from fleetfed.shared.data.text.table import TextTable, check_decoded, explain_missing
+from fleetfed.shared.data.text.table import TextTable, check_decoded, check_distinct, explain_missing
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 
@@ -153,7 +153,7 @@ def choose_inputs(names: list[str], config: DataConfig, targets: Targets, where:
     except DataError:
         check_decoded(where, names)
         raise
-    check_decoded(where, (names[position] for position in order))
+    check_distinct(where, [names[position] for position in order], names)
     return order
 
 
@@ -229,8 +229,7 @@ class _Rows:
 
     def _label_number(self, label: str, count: int) -> float:
         if label not in self._label_numbers:
-            if UNDECODABLE in label:
-                raise DoubtError(explain_undecodable(label))
+            self._targets.check_decoded(label)
             if len(self._label_numbers) > _MAX_CACHED_LABELS:
                 self._label_numbers.clear()
             self._label_numbers[label] = self._targets.number(label, count=count)

@@ -21,10 +21,6 @@ from fleetfed.shared.data.intake import Intake, most_frequent
 from fleetfed.shared.data.names import first_names, name_key
 from fleetfed.shared.data.splitting import fingerprints
 from fleetfed.shared.data.splitting.fingerprints import Fingerprints
-from fleetfed.shared.data.text.lines import (
-    UNDECODABLE,
-    explain_undecodable,
-)
 from fleetfed.shared.data.text.numbers import (
     DecimalMarks,
     DoubtError,
@@ -109,6 +105,7 @@ class RecordRoles:
     def __init__(self, first_batch: dict[str, Array], config: DataConfig, targets: Targets, where: str) -> None:
         self._config = config
         self._where = where
+        self._targets = targets
         self._labels, self._passthrough_columns = self._find_targets(first_batch, targets)
         self._inputs = [
             name for name in first_batch if name not in self._labels and name not in self._passthrough_columns
@@ -182,8 +179,8 @@ class RecordRoles:
         for name in self.names:
             if name in texts and name in self._numeric:
                 arrays[name] = self._parse(name, texts[name], is_valid, intake).reshape(arrays[name].shape)
-            elif garbled := next((text for text in texts.get(name, ()) if UNDECODABLE in text), ""):
-                raise ConfigError(f"{self._where}: column {name!r}: {explain_undecodable(garbled)}")
+            elif name in texts:
+                self._check_labels(name, texts[name])
             if irregular_rows := list(columns[name].irregular_rows):
                 problem = f"the values or lists in column {name!r} are missing or differ in length or type"
                 remedy = f"Give them one shape. If the model does not need the column, {ignore_remedy(name)}"
@@ -196,6 +193,13 @@ class RecordRoles:
         except (ConfigError, ValueError) as error:
             intake.skip(ConfigError(str(error)), int(is_valid.sum()))
             return None
+
+    def _check_labels(self, name: str, texts: list[str]) -> None:
+        try:
+            for text in dict.fromkeys(texts):
+                self._targets.check_decoded(text)
+        except DoubtError as error:
+            raise ConfigError(f"{self._where}: column {name!r}: {error}") from None
 
     def _parse(self, name: str, texts: list[str], is_valid: Array, intake: Intake) -> Array:
         """Return the numbers in a column's texts, and mark the rows that have another text as invalid."""

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
 
-from fleetfed.shared.data.text.numbers import parse_json, parse_number
+from fleetfed.shared.data.text.numbers import parse_json, parse_number, to_float
 
 MAX_PAYLOAD_BYTES: Final = 64 << 10
 _MAX_BATCH_RECORDS: Final = 1000
@@ -202,7 +202,7 @@ def time_of(document: Any, path: str, *, assume_utc: bool = False) -> float:
 def _parse_time(text: str, assume_utc: bool) -> float:
     if ":" not in text:
         with suppress(ValueError):
-            return float(text)
+            return to_float(text)
     moment = datetime.fromisoformat(text.strip())
     if moment.tzinfo is None and not assume_utc:
         raise ValueError

@@ -30,8 +30,8 @@ class Stretch(NamedTuple):
 
     @property
     def is_normal(self) -> bool:
-        """Whether the label declares the stretch free of faults."""
-        return name_key(self.label) in _NORMAL_LABELS
+        """Whether the label declares the stretch free of faults. Some data sets end each label with a period."""
+        return name_key(self.label).removesuffix(".") in _NORMAL_LABELS
 
     def find_class(self, names: Sequence[str]) -> int | None:
         """Return the class that the label names, ignoring case, or that it gives by number; otherwise None."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import functools
+import itertools
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -29,7 +30,7 @@ class Header(NamedTuple):
         separator: the cell separator.
         is_comment: whether it begins with ``#``, as NumPy's header does.
         fits: whether most lines below it have as many cells.
-        fits_exactly: whether most have them without a separator at their end.
+        has_row_names: whether the line omits the first name, as R's `write.table` does. ``names`` has an empty one.
         rows_above: the numbers of earlier lines that look like its rows.
         first_numbers: the number of the first line that is a row of numbers, or 0 if none is near the header.
     """
@@ -39,7 +40,7 @@ class Header(NamedTuple):
     separator: str
     is_comment: bool
     fits: bool
-    fits_exactly: bool
+    has_row_names: bool
     rows_above: tuple[int, ...] = ()
     first_numbers: int = 0
 
@@ -98,7 +99,7 @@ def find_header(where: str, lines: Iterable[tuple[int, str]], key: str, *, neede
         raise ConfigError(
             f"{where}: the rows have {len(row.names)} values, separated by {row.separator!r}, but the header in line "
             f"{best.line} has {len(best.names)} names, separated by {best.separator!r}. Use one separator, and name "
-            "every column, also one of row names. If the values have decimal commas, quote them or use another "
+            "every column. If the values have decimal commas, quote them or use another "
             "separator"
         )
     above = [header for header in candidates if header.line < best.line and not header.is_comment]
@@ -143,17 +144,33 @@ def _candidates(sample: list[tuple[int, str]]) -> Iterator[Header]:
         content = text.lstrip("# ")
         separator = declared or _separator(content)
         names = [cell.strip() for cell in split_line(content, separator)]
+        if has_row_names := _precedes_row_names(text, separator, [row for line, row in rows if line > number]):
+            names.insert(0, "")
         below = [shape[1:] for shape in shapes(separator) if shape[0] > number]
         fitting = sum(len(names) in (size, size - ends) for size, ends in below)
         # Split at spaces, a title can look like the header of rows that contain a date and a time.
         is_title = separator == " " and any(mark in sample[-1][1] for mark in ",;\t")
         fits = 2 * fitting > len(below) and 2 * sum(map(bool, names)) >= len(names) > 1 and not is_title
-        fits_exactly = 2 * sum(size == len(names) for size, _ in below) > len(below)
-        header = Header(number, names, separator, text[0] == "#", fits, fits_exactly)
+        header = Header(number, names, separator, text[0] == "#", fits, has_row_names)
         yield header
         tried += not header.is_comment
         if header.is_row or tried > _MAX_PREAMBLE_LINES:
             return
+
+
+def _precedes_row_names(header: str, separator: str, below: list[str]) -> bool:
+    """Return whether the rows below a quoted header have one more cell, and their first is quoted and distinct."""
+    if not header.startswith('"'):
+        return False
+    rows = list(itertools.takewhile(header.__ne__, below))
+    # The last line may be incomplete.
+    rows = rows[:-1] or rows
+    if not (rows and all(row.startswith('"') for row in rows)):
+        return False
+    cells = [split_line(row, separator) for row in rows]
+    width = len(split_line(header, separator)) + 1
+    is_wider = all(len(row) == width for row in cells) and any(row[-1].strip() for row in cells)
+    return is_wider and len({row[0] for row in cells}) == len(cells)
 
 
 def _separator(header: str) -> str:

@@ -15,6 +15,7 @@ from typing import Final
 
 import webencodings
 
+from fleetfed.shared.data.config import find_encoding
 from fleetfed.shared.data.text.gzip_log import GZIP_MAGIC, GzipLog
 from fleetfed.shared.system import progress
 
@@ -58,7 +59,7 @@ def _decode(path: Path, encoding: str) -> Generator[str]:
     """Yield a file's text in chunks, with a line feed for each line break."""
     with path.open("rb") as file:
         content = io.BufferedReader(GzipLog(file)) if file.peek().startswith(GZIP_MAGIC) else file
-        chunks, _ = webencodings.iter_decode(iter(lambda: content.read(_BLOCK_BYTES), b""), encoding)
+        chunks, _ = webencodings.iter_decode(iter(lambda: content.read(_BLOCK_BYTES), b""), find_encoding(encoding))
         line_breaks = io.IncrementalNewlineDecoder(None, translate=True)
         for chunk in chunks:
             progress.advance()

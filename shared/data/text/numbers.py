@@ -95,6 +95,13 @@ def parse_number(cell: str, decimal: str) -> float:
     return value
 
 
+def to_float(text: str) -> float:
+    """Like `float`, which would also read ``20260314_170000`` or the label ``1_2`` as one number."""
+    if "_" in text:
+        raise ValueError(f"{text[:40]!r} is not a number")
+    return float(text)
+
+
 def parse_plain(cells: Sequence[Any], decimal: str) -> list[float] | None:
     """Return what `parse_number` would for each cell, but quickly; None unless all are texts of plain numbers."""
     try:
@@ -193,11 +200,14 @@ class DecimalMarks:
             if marks:
                 is_mixed = len(marks) > 1 or (marks == [","] and signs[","] and signs["."] and not signs["grouped,"])
                 return "" if is_mixed else marks[0]
-        # If the comma in 1,019 were a decimal mark, 987 would be written 987,000.
         if signs[","] * _MAX_MARKS_PER_STRAY_MARK > signs["."]:
+            # Programs write semicolons because the comma is taken.
+            if self._separator == ";":
+                return ","
+            # If the comma in 1,019 were a decimal mark, 987 would be written 987,000.
             return "." if self._file_weights()["thousands"] else ""
         # Semicolons are usual where a point separates thousands, so there 1.019 is as doubtful as 1,019.
-        if signs["."] and self._separator == ";" and not self._file_weights()["thousands"]:
+        if signs["."] and self._separator == ";":
             return ""
         return "" if signs["."] and signs["hundreds"] and self._separator not in (",", "") else "."
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import csv
 import itertools
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
@@ -33,8 +33,8 @@ MAX_CELL_CHARS: Final = 1 << 17
 """The default limit of the `csv` module."""
 _MAX_LINES_PER_ROW: Final = 100
 """If a quoted cell spans more lines than this, its closing quotation mark is assumed to be lost."""
-_SPLIT_NUMBER_PATTERN: Final = re.compile(r"[+-]?(\d{1,6},\d+|\d{1,3},\d{3}\.\d+)")
-"""Matches two cells that may be one number with an unquoted comma."""
+_SPLIT_NUMBER_PATTERN: Final = re.compile(r"[+-]?[1-9]\d{0,2},0\d\d(\.\d+)?")
+"""Matches two cells such as 1 and 005. No plain number begins with a zero, so an unquoted comma has split one."""
 _SAVE_AS_CSV_REMEDY: Final = "Save it as CSV, or as JSON Lines with one object on each line if it is a log"
 
 
@@ -99,7 +99,7 @@ class TextTable:
         self.names, self.separator = header.names, header.separator
         self.notes = [f"line {line} is above the header and was skipped" for line in header.rows_above[:1]]
         self._first_numbers = header.first_numbers
-        self._fits_exactly = header.fits_exactly
+        self._has_row_names = header.has_row_names
         self.is_truncated = False
         self._words = {name_key(name) for name in self.names if name and not parse_plain([name], ".")}
         self._name = max((name for name in self.names if name_key(name) in self._words), key=len, default="\0")
@@ -252,11 +252,11 @@ class TextTable:
         return [cells[index] for index in self._order]
 
     def _check_no_split_number(self, cells: list[str]) -> None:
-        """Raise `csv.Error` if a row's extra empty cell may be its last column, shifted by a comma in a number."""
-        pairs = map(",".join, itertools.pairwise(cells))
-        if self.separator == "," and self._fits_exactly and any(map(_SPLIT_NUMBER_PATTERN.fullmatch, pairs)):
-            self.is_truncated = False
-            raise csv.Error("the row has one value too many, as if a number had a comma but no quotation marks")
+        """Stop if a row's extra empty cell is its last column. A row with 1,250 would be shifted unnoticed."""
+        pairs = map(",".join, itertools.pairwise(cells)) if self.separator == "," else ()
+        if number := next(filter(_SPLIT_NUMBER_PATTERN.fullmatch, pairs), ""):
+            problem = f"the row has one value too many, and {number} looks like one number with a comma"
+            raise self.error(self.line, f"{problem}. Quote such numbers, or write them without thousands separators")
 
     def _split(self, text: str, pending: deque[tuple[int, str]]) -> list[str]:
         """Return the cells of a row whose quoted cells may contain line breaks. A lost quote must not swallow rows."""
@@ -297,6 +297,8 @@ class TextTable:
     def _reads_header(self, text: str, cells: list[str]) -> bool:
         """If a line is the header of a joined file, follow it from now on, and return True."""
         names = [cells[0].strip("\ufeff# ").strip('"'), *(cell.strip() for cell in cells[1:])]
+        if self._has_row_names and len(names) == len(self.names) - 1:
+            names.insert(0, "")
         known = len(self._words.intersection(map(name_key, names)))
         # Among rows of numbers, one known name is enough. Otherwise, other quantities would pass for the first ones.
         is_among_numbers = 0 < self._first_numbers < self.line and len(names) == len(self.latest_header)
@@ -347,3 +349,15 @@ def check_decoded(where: object, names: Iterable[str]) -> None:
     for name in names:
         if UNDECODABLE in name:
             raise ConfigError(f"{where}: the name {explain_undecodable(name)}")
+
+
+def check_distinct(where: object, used: Iterable[str], names: Sequence[str]) -> None:
+    """Raise `ConfigError` if a used column's name could not be decoded, and so equals another one's."""
+    counts = Counter(map(name_key, names))
+    check_decoded(where, (name for name in used if counts[name_key(name)] > 1))
+
+
+def note_undecodable(names: Iterable[str]) -> list[str]:
+    """Return a note if one of these names of used columns could not be decoded."""
+    garbled = [name for name in names if UNDECODABLE in name]
+    return [f"the values are read, but the name {explain_undecodable(name)}" for name in garbled[:1]]

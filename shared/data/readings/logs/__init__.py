@@ -6,16 +6,19 @@ import functools
 import logging
 import math
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.formats import csv_rows, json_lines
 from fleetfed.shared.data.formats.errors import data_errors
 from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.logs.layout import Layout, best_matches
 from fleetfed.shared.data.readings.logs.progress import LogProgress
 from fleetfed.shared.data.readings.logs.reader import LogReader
-from fleetfed.shared.data.readings.logs.records import Span, read_batches
+from fleetfed.shared.data.readings.logs.records import LogChangedError, Span, read_batches
 from fleetfed.shared.data.readings.payloads import Cause, Skipped
 from fleetfed.shared.data.readings.recording import Recording
 from fleetfed.shared.data.readings.selection import key_of
@@ -27,6 +30,9 @@ from fleetfed.shared.model.series import Series
 from fleetfed.shared.system.logs import warn_once
 
 _log = logging.getLogger(__name__)
+
+SUFFIXES: Final = (*csv_rows.SUFFIXES, *json_lines.SUFFIXES)
+_ATTEMPTS: Final = 3
 
 
 def is_log(path: Path, config: DataConfig, card: ModelCard) -> bool:
@@ -54,6 +60,16 @@ def read_log(
     Raises:
         DataError: the file is missing or has no time column, or its columns or most of its rows are ambiguous.
     """
+    for _ in range(_ATTEMPTS):
+        with suppress(LogChangedError):
+            return _read_log(path, config, series, skipped, classes)
+    remedy = "Write it under a temporary name and rename it when it is complete"
+    raise DataError(DataProblem.MISSING, f"{path} was rewritten during each of {_ATTEMPTS} readings. {remedy}")
+
+
+def _read_log(
+    path: Path, config: DataConfig, series: Series, skipped: Skipped, classes: Collection[str]
+) -> dict[str, Recording]:
     counts = Skipped()
     with data_errors(path):
         progress = LogProgress(path, config)
@@ -87,6 +103,8 @@ def read_log(
             read(progress.tail(span.header))
     machines = reader.readings()
     skipped.update(counts)
+    for note in reader.notes:
+        warn_once(_log, note)
     for name, count in reader.doubtful.items():
         if count > counts[name, Cause.NOT_STORED] + sum(len(readings.get(name, ())) for readings in machines.values()):
             raise DataError(DataProblem.UNFIT, reader.doubt)

@@ -77,6 +77,7 @@ class Layout:
         path: the log.
         config: how to read its text, numbers and times.
         columns: each column's nonempty values in the first records. Nested fields have dotted names.
+        headings: a CSV table's names as they are written.
         time: the column of the time, or ``Date+Time`` if date and time are separate columns.
         senders: the columns that name a tag or a machine.
         tag, value, quality: the columns of a long table, which has a row per reading.
@@ -98,6 +99,7 @@ class Layout:
                 if cell not in ("", None):
                     cells.append(cell)
         self.marks = DecimalMarks(config.decimal, self._sample[0].separator if self._sample else "")
+        self.headings = self._sample[0].headings if self._sample else []
         self.dates: dict[str, dict[str, None]] = {}
         self.tags: dict[str, None] = {}
         self.time = self._find_time()
@@ -162,7 +164,7 @@ class Layout:
                 _add_distinct(self.tags, map(text_of, batch.column(self.tag)))
         if self.marks.needs_skipped_lines():
             self.marks = DecimalMarks(self.config.decimal, self._sample[0].separator)
-            self.survey(times, span and Span(end=span.end), fields, may_skip=False)
+            self.survey(times, span and Span(end=span.end, digest=span.digest), fields, may_skip=False)
 
     def dump_survey(self) -> list[Any]:
         """Return what `survey` has found, as plain values."""

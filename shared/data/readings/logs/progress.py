@@ -1,7 +1,8 @@
 """Remember what a log's text has yielded so far, so that the next reading parses only what was appended.
 
 The state holds a hash of the text that it covers. After any other change, such as a rotation, the log is read from its
-start. A device keeps the state in its cache, because its training process ends between rounds.
+start. Each pass that parses the text checks that hash, because an exporter may rewrite the log in between. A device
+keeps the state in its cache, because its training process ends between rounds.
 """
 
 from __future__ import annotations
@@ -44,9 +45,10 @@ class LogProgress:
         packed = cache.read_entry(self._entry) if self._entry else _latest_without_cache.get(path, b"")
         self._saved_bytes = len(packed)
         known, known_hash, header, state = 0, b"", [], {}
+        self._rules = f"{VERSION} {config.encoding}".encode()
         with suppress(ValueError, TypeError):
             known, known_hash, header, state = msgpack.unpackb(packed, unicode_errors="surrogatepass")
-        self._hash = hashlib.sha256(f"{VERSION} {config.encoding}".encode())
+        text_hash = hashlib.sha256()
         self.state: dict[str, Any] = {}
         self.new = Span()
         self.has_tail = False
@@ -57,15 +59,16 @@ class LogProgress:
                     self.has_tail = True
                     break
                 if end < known <= end + len(block):
-                    old, old_hash = block[: known - end], self._hash.copy()
+                    old, old_hash = block[: known - end], text_hash.copy()
                     old_hash.update(old.encode())
-                    if old_hash.digest() == known_hash:
+                    if self._rules + old_hash.digest() == known_hash:
                         self.state, self.new = state, Span(known, None, self._lines + old.count("\n"), header)
-                self._hash.update(block.encode())
+                text_hash.update(block.encode())
                 self._lines += block.count("\n")
                 end += len(block)
-        self.whole = Span(end=end)
+        self.whole = Span(end=end, digest=text_hash.digest())
         self.new.end = self._end = end
+        self.new.digest = self.whole.digest
 
     def tail(self, header: list[str]) -> Span:
         """Return the incomplete last line."""
@@ -79,7 +82,8 @@ class LogProgress:
             and (self._end - read.start) * _MAX_SAVED_BYTES_PER_NEW_CHARACTER < self._saved_bytes
         ):
             return
-        packed = msgpack.packb([self._end, self._hash.digest(), read.header, state], unicode_errors="surrogatepass")
+        known = [self._end, self._rules + self.whole.digest, read.header, state]
+        packed = msgpack.packb(known, unicode_errors="surrogatepass")
         if self._entry:
             cache.write_entry(self._entry, packed)
         else:

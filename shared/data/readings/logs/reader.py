@@ -22,7 +22,8 @@ from fleetfed.shared.data.readings.recording import READING_DTYPE, Stretch
 from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE, ChannelSource, has_wildcard
 from fleetfed.shared.data.text.lines import UNDECODABLE, explain_undecodable
 from fleetfed.shared.data.text.numbers import DoubtError, is_gap, parse_plain, parse_quantity
-from fleetfed.shared.data.text.table import check_decoded
+from fleetfed.shared.data.text.table import check_distinct, note_undecodable
+from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Channel
 
@@ -92,11 +93,12 @@ class LogReader:
         units: receives the unit of each channel whose cells have one. The readers of related files share it.
 
     Attributes:
+        notes: remarks for the user.
         doubt: the message for the first cell with several meanings.
         doubtful: the number of readings that were skipped for such cells, by channel.
 
     Raises:
-        ConfigError: the name of a column that is used could not be decoded.
+        ConfigError: the name of a column that is used could not be decoded, and so equals another.
     """
 
     def __init__(
@@ -127,7 +129,9 @@ class LogReader:
         self._labeled: defaultdict[str, bytearray] = defaultdict(bytearray)
         self._labels = {"": 0}
         self._channel_bytes = math.inf
-        check_decoded(layout.path, [*values, *(key for source in sources.values() for key in source.where)])
+        named = sorted({*values, *(key for source in sources.values() for key in source.where)})
+        check_distinct(layout.path, named, layout.headings)
+        self.notes = [f"{layout.path}: {note}" for note in note_undecodable(named)]
         self._marks = {name: layout.marks.of(source.field) for name, source in sources.items()}
         self._zones = layout.config.zone_offsets
         self.doubt = ""
@@ -165,8 +169,7 @@ class LogReader:
         senders = self._assign(batch)
         cells = _Cells(batch, np.concatenate([[], *(rows for parts in senders.values() for rows, _ in parts)]))
         labels = batch.column(self._label) if self._label else []
-        garbled = {row: label for row, label in enumerate(labels) if isinstance(label, str) and UNDECODABLE in label}
-        errors: dict[int, _Error] = {row: DoubtError(explain_undecodable(label)) for row, label in garbled.items()}
+        errors: dict[int, _Error] = {}
         if self._layout.quality:
             is_bad = map(self._layout.is_bad, batch.column(self._layout.quality))
             errors |= dict.fromkeys(itertools.compress(itertools.count(), is_bad), SkippedError(Cause.BAD_QUALITY))
@@ -257,7 +260,13 @@ class LogReader:
         """Return a stretch per label. Each lasts until the next label, and the last ends ``period`` after its row.
 
         A word for a gap is no label, unless it means normal or is one of the model's ``classes``.
+
+        Raises:
+            DataError: a label could not be decoded, and may be one of the ``classes``.
         """
+        garbled = next((label for label in self._labels if UNDECODABLE in label), "")
+        if garbled and not all(map(str.isascii, classes)):
+            raise DataError(DataProblem.UNFIT, f"{self._layout.path}: the label {explain_undecodable(garbled)}")
         if not self._labeled[machine]:
             return []
         labels = np.frombuffer(self._labeled[machine], READING_DTYPE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import operator
 import re
@@ -30,6 +31,10 @@ _BATCH_CELLS: Final = 1 << 16
 _BATCH_RECORDS: Final = 1024
 
 
+class LogChangedError(Exception):
+    """A log's text is not the one that an earlier pass over it has seen."""
+
+
 @dataclass
 class Span:
     """A part of a log's text. It begins at the start of a line.
@@ -38,22 +43,30 @@ class Span:
         start, end: its range of characters. Without an end, it reaches to the end of the file.
         line: the number of lines before it.
         header: the latest header before it. Reading the part updates this.
+        digest: the SHA-256 of the whole text up to the end; empty if it is not checked.
     """
 
     start: int = 0
     end: int | None = None
     line: int = 0
     header: list[str] = field(default_factory=list)
+    digest: bytes = b""
 
     def cut(self, blocks: Iterable[str]) -> Iterator[str]:
-        """Yield the part from the blocks of the whole text."""
+        """Yield the part from the blocks of the whole text. At its end, raise `LogChangedError` for another text."""
         position = 0
+        seen = hashlib.sha256()
         for block in blocks:
             if self.end is not None and position >= self.end:
-                return
-            if part := block[max(self.start - position, 0) : None if self.end is None else self.end - position]:
+                break
+            text = block if self.end is None else block[: self.end - position]
+            if self.digest:
+                seen.update(text.encode())
+            if part := text[max(self.start - position, 0) :]:
                 yield part
             position += len(block)
+        if self.digest and seen.digest() != self.digest:
+            raise LogChangedError
 
 
 class Batch(NamedTuple):
@@ -64,12 +77,14 @@ class Batch(NamedTuple):
         rows: the records, or their cells if there are ``names``.
         names: a CSV table's columns.
         separator: its cell separator.
+        headings: the ``names`` as they are written, without the numbers of repeated ones.
     """
 
     lines: Sequence[int]
     rows: tuple[Any, ...] | PlainRows
     names: list[str]
     separator: str
+    headings: list[str]
 
     def record(self, index: int) -> Record:
         """Return one record."""
@@ -142,7 +157,7 @@ def read_batches(
             skip()
 
     with data_errors(path), closing(read_blocks(path, encoding)) as blocks:
-        names, separator = [], ""
+        names, separator, headings = [], "", []
         rows: Iterator[Any]
         if is_json_lines(path, encoding):
             rows = _json_records(number_lines(span.cut(blocks), span.line + 1), skip)
@@ -153,15 +168,16 @@ def read_batches(
                 table = TextTable(str(path), start if span.start else span.cut(blocks), key="time", needed=False)
             if span.start:
                 table.resume(span.cut(blocks), span.line, span.header)
-            names, separator = _deduplicate_names(table.names), table.separator
+            names, separator, headings = _deduplicate_names(table.names), table.separator, table.names
             rows = table_rows(table)
         size = _BATCH_CELLS // len(names) + 1 if names else _BATCH_RECORDS
         for kind, run in itertools.groupby(itertools.islice(rows, max_records), type):
             if kind is PlainRows:
-                yield from (Batch(plain.lines, plain, names, separator) for plain in cast("Iterator[PlainRows]", run))
+                for plain in cast("Iterator[PlainRows]", run):
+                    yield Batch(plain.lines, plain, names, separator, headings)
             while batch := list(itertools.islice(run, size)):
                 lines, cells = zip(*batch, strict=True)
-                yield Batch(lines, cells, names, separator)
+                yield Batch(lines, cells, names, separator, headings)
 
 
 def _deduplicate_names(names: list[str]) -> list[str]:
