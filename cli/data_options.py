@@ -104,9 +104,9 @@ def reject_partitioning(data: str) -> None:
     Raises:
         click.UsageError: The command line has a partitioning option, although ``data`` needs none.
     """
-    from fleetfed.sdk.data import datasets
+    from fleetfed.sdk.data.device_files import is_per_device
 
-    if not data or not datasets.is_per_device(Path(data)):
+    if not data or not is_per_device(Path(data)):
         return
     context = click.get_current_context()
     for option in context.command.params:

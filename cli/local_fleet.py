@@ -64,13 +64,13 @@ def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **fields: An
         as_json: print the report as JSON.
         fields: the fields of `fleetfed.sdk.local.run.Options`. None selects a field's default.
     """
-    from fleetfed.sdk.data import datasets
+    from fleetfed.sdk.data.device_files import device_files, is_per_device
     from fleetfed.sdk.local.run import Options, run_fleet
 
     data = fields["data"]
     reject_partitioning(data)
-    if data and datasets.is_per_device(Path(data)):
-        names = tuple(datasets.device_files(Path(data)))
+    if data and is_per_device(Path(data)):
+        names = tuple(device_files(Path(data)))
         fields |= {"devices": len(names), "names": names}
     options = Options(**{name: value for name, value in fields.items() if value is not None})
 

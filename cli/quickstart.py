@@ -71,7 +71,7 @@ def quickstart(
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training,
     with the examples that DATA has by then.
     """
-    from fleetfed.sdk.data.datasets import is_per_device
+    from fleetfed.sdk.data.device_files import is_per_device
     from fleetfed.sdk.local.layout import FleetDirectory
 
     if bool(model) != bool(data):

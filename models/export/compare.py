@@ -39,7 +39,7 @@ class Comparison:
     """
 
     def __init__(self, config: DataConfig, card: ModelCard) -> None:
-        data = dataset.load(config, card)
+        data = dataset.declared_part(dataset.load(config, card), held_out=True)
         rows = np.random.default_rng(0).permutation(len(data))[:_MAX_SCORED_EXAMPLES]
         self._data = data.take(rows)
         self._card = card

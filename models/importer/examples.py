@@ -43,7 +43,7 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Dataset, list[s
     if isinstance(source, str | Path):
         source = DataConfig(path=Path(source))
     if isinstance(source, DataConfig):
-        data = dataset.load(source, card)
+        data = dataset.declared_part(dataset.load(source, card), held_out=False)
     else:
         data = dataset.load(DataConfig(), card, arrays=source)
     sample = data.take(np.random.default_rng(0).permutation(len(data))[:MAX_REHEARSAL_EXAMPLES])

@@ -13,7 +13,7 @@ from fleetfed.sdk.data.datasets import VALIDATION_FRACTION, pool
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.splitting import fingerprints
-from fleetfed.shared.data.splitting.places import stretches
+from fleetfed.shared.data.splitting.places import declared_holdout, stretches
 from fleetfed.shared.model.arrays import Array, blocks
 
 _NEW: Final = -1
@@ -49,7 +49,8 @@ class Additions:
     def divide(self, current: Examples, earlier: Sequence[Examples]) -> list[Examples]:
         """Return the examples of the devices that share a source, given their ``earlier`` ones.
 
-        A fifth of the new inputs goes to the validation set, unless they were cut from a log or a recording.
+        A fifth of the new inputs goes to the validation set, unless they were cut from a log or a recording. An
+        export with splits decides by itself.
         """
         inputs, targets = _fingerprints(current)
         candidates = [*enumerate(map(_rows_by_key, earlier)), (_VALIDATION, self._unclaimed)]
@@ -64,6 +65,8 @@ class Additions:
         is_single = np.ones(len(current), np.bool_) if current.places is None else ~current.places["cut"]
         unseen = np.flatnonzero((owners == _NEW) & is_single & ~np.isin(inputs, known_inputs))
         held_out = np.sort(self._rng.permutation(unseen)[: int(len(unseen) * VALIDATION_FRACTION)])
+        if (is_declared := declared_holdout(current.places)) is not None:
+            held_out = np.flatnonzero((owners == _NEW) & is_declared)
         owners[held_out] = _VALIDATION
         self._added.append(current.take(held_out))
         pieces = list(np.flatnonzero((owners == _NEW) & is_single)[:, None])

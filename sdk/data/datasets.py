@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import importlib.util
-import re
 import zipfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -16,22 +15,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.sdk.data import pieces, schemes
+from fleetfed.sdk.data.device_files import VALIDATION_STEM, device_files, is_per_device, note_left_out, validation_file
 from fleetfed.sdk.data.schemes import Indices
 from fleetfed.shared.data import dataset, sources
-from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
+from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.fitting import box_rows
-from fleetfed.shared.data.formats import example_store, listing
-from fleetfed.shared.data.formats.folders import media
-from fleetfed.shared.data.formats.folders.boxes.layout import is_export
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.data.splitting import places
 from fleetfed.shared.data.splitting.holdout import HELD_OUT, TRAINING
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
-from fleetfed.shared.system.files import private_opener
-from fleetfed.shared.wire import limits
 
 MIN_EXAMPLES_PER_DEVICE: Final = 16
 """Each device needs at least one batch."""
@@ -40,15 +35,10 @@ _MNIST_EXAMPLES_PER_DEVICE: Final = 600
 """This matches FedKeeper, whose 100 clients shared 60,000 examples."""
 _MAX_FILE_MIB: Final = 4096
 """The limit is high, because one file may hold the examples of all devices."""
-_DATA_FILE_SUFFIXES: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
 _MAX_FILES_PER_ERROR: Final = 10
-_VALIDATION_FILE_STEM: Final = "validation"
-_RESERVED_DEVICE_NAMES: Final = frozenset({"broker", "coordinator", "keys", "logs", "operator", "watcher"})
 WINDOW_SAMPLES: Final = 128
 """One accelerometer window is 4 s at 32 Hz."""
 _STRIDE_SAMPLES: Final = WINDOW_SAMPLES // 2
-
-
 
 
 def strata(examples: Examples) -> NDArray[np.int32]:
@@ -130,6 +120,7 @@ def load(
     data_config = data_config or DataConfig()
     notes: list[str] = []
     if is_per_device(path):
+        notes += note_left_out(path)
         # Do not pool a validation set if it would lack per-device statistics, or overlap the training windows.
         is_sensor_log = has_readings(first_source(source, data_config), card)
         may_pool = partitioning.pooling and not is_sensor_log and not (card and card.scales_on_device)
@@ -173,7 +164,8 @@ def complete_card(file: bytes, card: ModelCard, source: str, data_config: DataCo
     Raises:
         ConfigError: as `sources.name_classes` and `dataset.complete_inputs`.
     """
-    named_card = sources.name_classes(file, card, paths_of(source).values())
+    configs = (replace(data_config or DataConfig(), path=path) for path in paths_of(source).values())
+    named_card = sources.name_classes(file, card, configs)
     return dataset.complete_inputs(named_card, first_source(source, data_config))
 
 
@@ -198,68 +190,6 @@ def check_exists(source: str) -> None:
         raise ConfigError(f"{source}: no such file or directory")
 
 
-def is_per_device(path: Path) -> bool:
-    """Return whether a path is a directory for `device_files`, and not a single source such as images by class."""
-    if not path.is_dir() or example_store.is_store(path) or is_export(path):
-        return False
-    return bool(_device_sources(path)) or not (_has_media(path) or _has_classes(path))
-
-
-def _device_sources(directory: Path) -> list[Path]:
-    """Return the data files in a directory, or else its example stores and directories of media.
-
-    Beside at least as many directories of media, data files are taken for lists or metadata, which devices ignore.
-    """
-    paths = [path for path in listing.children(directory) if path.stem != _VALIDATION_FILE_STEM]
-    data_files = [path for path in paths if path.suffix.lower() in _DATA_FILE_SUFFIXES]
-    if len(data_files) > sum(_has_media(path) or _has_classes(path) for path in paths):
-        return data_files
-    return list(filter(_is_source, paths))
-
-
-def _is_source(directory: Path) -> bool:
-    return example_store.is_store(directory) or is_export(directory) or _has_classes(directory)
-
-
-def _has_classes(directory: Path) -> bool:
-    return any(map(_has_media, listing.peek(directory)))
-
-
-def _has_media(directory: Path) -> bool:
-    return any(map(media.is_media, listing.peek(directory)))
-
-
-def device_files(directory: Path) -> dict[str, Path]:
-    """Return each device's file or subdirectory in a directory, by device name.
-
-    Raises:
-        ConfigError: the directory has no such file, or two files give the same device name.
-    """
-    paths_by_device: dict[str, Path] = {}
-    for path in _device_sources(directory):
-        name = re.sub(r"[^a-z0-9_-]+", "-", path.stem.lower()).strip("-")[: limits.MAX_ID_CHARACTERS]
-        # Avoid the names of other members, and of other directories in a local fleet's directory.
-        if not name or name in _RESERVED_DEVICE_NAMES or name.startswith("g-"):
-            name = f"device-{name}"[: limits.MAX_ID_CHARACTERS]
-        if name in paths_by_device:
-            raise ConfigError(
-                f"{path} and {paths_by_device[name]} both map to the device name {name!r}. Rename one of them"
-            )
-        paths_by_device[name] = path
-    if not paths_by_device:
-        raise ConfigError(
-            f"{directory} has no data for devices. Add one file ({', '.join(_DATA_FILE_SUFFIXES)}) per device, or one "
-            "subdirectory per device with a directory for each class (docs/how-to/data.md)"
-        )
-    return paths_by_device
-
-
-def validation_file(directory: Path) -> Path | None:
-    """Return the validation set that lies among the files of the devices, if there is one."""
-    candidates = [directory / f"{_VALIDATION_FILE_STEM}{suffix}" for suffix in (*_DATA_FILE_SUFFIXES, "")]
-    return next(filter(Path.exists, candidates), None)
-
-
 def _load_directory(
     directory: Path, rng: np.random.Generator | None, card: ModelCard | None, data_config: DataConfig, notes: list[str]
 ) -> Partition:
@@ -278,7 +208,7 @@ def _load_directory(
     if len({_target_form(part) for part in parts}) > 1:
         raise ConfigError(
             f"{directory}: the files differ in their targets or sample weights, so they cannot share a validation set. "
-            f"Give all files the same arrays, or add {_VALIDATION_FILE_STEM}.npz"
+            f"Give all files the same arrays, or add {VALIDATION_STEM}.npz"
         )
     return Partition(directory.name, tuple(training_parts), pool(held_out), "one file per device")
 
@@ -292,9 +222,9 @@ def pool(parts: Sequence[Examples]) -> Examples:
 
 
 def _split_off_validation(examples: Examples, rng: np.random.Generator) -> tuple[Examples, Examples]:
-    """Return the examples for devices, and about a fifth for validation. Cut ones are split as a device would."""
+    """Return the examples for devices, and about a fifth for validation. Placed ones are split as a device would."""
     count = int(len(examples) * VALIDATION_FRACTION)
-    if examples.places is None or not count:
+    if examples.places is None or not (count or examples.places["held_out"].any()):
         sides = np.where(rng.permutation(len(examples)) < count, HELD_OUT, TRAINING)
     else:
         data = dataset.Dataset(examples.x, examples.y, places=examples.places)

@@ -13,6 +13,7 @@ import numpy as np
 
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.additions import Additions, count_new
+from fleetfed.sdk.data.device_files import device_files, is_per_device, validation_file
 from fleetfed.sdk.local.layout import COORDINATOR_ID, FleetDirectory, write_json
 from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
@@ -112,15 +113,15 @@ def _read_sources(
     source: Path, reading: DataConfig, devices: Sequence[str], card: ModelCard, notes: list[str]
 ) -> tuple[dict[tuple[str, ...], Examples], Examples | None]:
     """Return the examples of each source by the devices that share it, and the user's own validation set, if any."""
-    if not datasets.is_per_device(source):
+    if not is_per_device(source):
         return {tuple(devices): datasets.read_whole(source, card, reading, notes)}, None
-    paths = datasets.device_files(source)
+    paths = device_files(source)
     if others := [name for name in paths if name not in devices]:
         notes.append(f"{source} has data for {first_names(others)}, but the fleet was created without them")
     sources: dict[tuple[str, ...], Examples] = {
         (name,): datasets.read_whole(path, card, reading, notes) for name, path in paths.items() if name in devices
     }
-    validation = datasets.validation_file(source)
+    validation = validation_file(source)
     return sources, datasets.read_whole(validation, card, reading, notes) if validation else None
 
 

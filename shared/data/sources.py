@@ -14,8 +14,9 @@ from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats import example_store, listing, registry
 from fleetfed.shared.data.formats.errors import data_errors
-from fleetfed.shared.data.formats.folders import media
 from fleetfed.shared.data.formats.folders.boxes.class_lists import files_above
+from fleetfed.shared.data.formats.folders.boxes.data_yaml import files_beside
+from fleetfed.shared.data.formats.folders.reader import FolderFormat, sample_rate
 from fleetfed.shared.data.formats.python import functions
 from fleetfed.shared.data.formats.python.values import as_examples
 from fleetfed.shared.data.formats.registry import NamesColumns
@@ -78,12 +79,12 @@ def with_sample_rate(card: ModelCard, config: DataConfig) -> ModelCard:
     if is_open and card.has_strict_inputs and config.path is not None:
         # Whoever reads the examples reports the error.
         with suppress(OSError):
-            if rate := media.sample_rate(config.path):
+            if rate := sample_rate(config.path, config.encoding):
                 return replace(card, inputs=(replace(card.inputs[0], sample_rate=config.sample_rate or rate),))
     return card
 
 
-def name_classes(file: bytes, card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
+def name_classes(file: bytes, card: ModelCard, configs: Iterable[DataConfig]) -> ModelCard:
     """Name an untrained classifier's classes after the sources' subdirectories, in alphabetical order as Keras does.
 
     The card is unchanged if it has names, or if the subdirectories are numbered or do not match the number of classes.
@@ -94,10 +95,12 @@ def name_classes(file: bytes, card: ModelCard, paths: Iterable[Path | None]) -> 
     if card.task is not Task.CLASSIFICATION or card.class_names:
         return card
     found: set[str] = set()
-    for path in paths:
-        if path is not None:
-            with suppress(OSError):
-                found |= media.class_names(path)
+    for config in configs:
+        # Whoever reads the examples reports the error.
+        with suppress(OSError, ConfigError):
+            reader = config.path and config.path.is_dir() and registry.find(config.path, config, Targets(card))
+            if config.path and isinstance(reader, FolderFormat):
+                found |= reader.class_names(config, config.path)
     names = sorted(distinct_names(sorted(found, key=str.swapcase)))
     if not names or any(name.isdecimal() or len(name) > 100 for name in names):
         return card
@@ -140,7 +143,7 @@ def _stamp(path: Path) -> object:
             for entry in listing.files(path):
                 is_readable = os.access(path / entry[0], os.R_OK)
                 total += hash((entry, is_readable))
-            return total, *map(_stamp, files_above(path))
+            return total, *map(_stamp, files_above(path) + files_beside(path))
         status = path.stat()
     except (OSError, DataError) as error:
         return str(error)

@@ -44,12 +44,3 @@ def find_peaks(scores: Array) -> NDArray[np.bool_]:
     """Return whether no neighbor of each cell has a higher score."""
     windows = sliding_window_view(np.pad(scores, 1), (3, 3))
     return np.asarray(scores >= windows.max(axis=(2, 3)))
-
-
-def visible_fractions(picture: tuple[int, int], model_input: tuple[int, int]) -> tuple[float, float]:
-    """Return the fractions of a picture's width and height that remain if it is cropped to an input's proportions.
-
-    Both arguments are a width and a height. Edge Impulse calls this crop "fit shortest axis".
-    """
-    ratio = picture[0] * model_input[1] / (picture[1] * model_input[0])
-    return min(1 / ratio, 1.0), min(ratio, 1.0)

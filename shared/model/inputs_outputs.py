@@ -11,7 +11,7 @@ from typing import Annotated
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE, Objects
-from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, UNIT_PIXEL_RANGE, Pixels, picture_shape
+from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, UNIT_PIXEL_RANGE, Fit, Pixels, picture_shape
 from fleetfed.shared.model.table import FLOAT32, INT32
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
@@ -75,6 +75,7 @@ class Input:
         infers_pixels: whether ``pixels`` comes from an imported file, and not from the user.
         quantized_range: the range that an imported model's 8-bit picture input can hold; empty for other inputs.
         sample_rate: the samples per second of the sound that the input takes; 0 if it is unknown.
+        fit: how pictures get the input's size, if not by the default of `ModelCard.picture_fit`.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -90,6 +91,7 @@ class Input:
     infers_pixels: bool = field(default=False, metadata=codec.SPARSE)
     quantized_range: Annotated[tuple[float, ...], Length(0, 2)] = field(default=(), metadata=codec.SPARSE)
     sample_rate: Annotated[int, Range(0, MAX_SAMPLE_RATE)] = field(default=0, metadata=codec.SPARSE)
+    fit: Fit | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
 
     @property
     def pixel_rule(self) -> Pixels | None:

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Annotated, Final, NamedTuple
 
 import numpy as np
@@ -20,6 +21,16 @@ _MIN_GRAYSCALE_SIDE_PIXELS: Final = 8
 channels."""
 _MAX_PIXEL_MAGNITUDE: Final = 1e9
 _MIN_UNCLIPPED_RANGE_FRACTION: Final = 0.6
+
+
+class Fit(StrEnum):
+    """How a picture of other proportions gets the size of an input."""
+
+    STRETCH = "stretch"
+    CROP = "crop"
+    """Only its center is kept. Edge Impulse calls this "fit shortest axis"."""
+    PAD = "pad"
+    """It is centered between gray bars, which YOLO's tools call letterboxing."""
 
 
 class PictureShape(NamedTuple):

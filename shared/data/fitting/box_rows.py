@@ -9,6 +9,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
+from fleetfed.shared.data.fitting.frames import Frame, Size
 from fleetfed.shared.data.names import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError
@@ -57,16 +58,35 @@ def are_same(first: Sequence[Sequence[float]], second: Sequence[Sequence[float]]
     return bool(is_close.any(axis=0).all() and is_close.any(axis=1).all())
 
 
-def crop(rows: Sequence[Sequence[float]], visible: tuple[float, float]) -> list[list[float]]:
-    """Return the rows for the central part of their picture, which has these fractions of its width and height.
+def place(rows: Array, frame: Frame, *, keeps_centers: bool) -> Array:
+    """Return rows of shape (k, 5) in fractions of the input, without those whose center is cropped away.
 
-    A box is dropped if its center is outside. Otherwise it shrinks to fit, and keeps its center.
+    Any other box is cut at the picture's visible edge. With ``keeps_centers``, it shrinks on both sides instead.
     """
-    table = np.reshape(rows, (-1, 5))
-    centers = (table[:, 1:3] - 0.5) / visible + 0.5
-    sizes = np.minimum(table[:, 3:] / visible, 2 * np.minimum(centers, 1 - centers))
-    cropped: list[list[float]] = np.column_stack([table[:, 0], centers, sizes])[(sizes > 0).all(axis=1)].tolist()
-    return cropped
+    boxes = frame.to_input(rows[:, 1:])
+    centers, sizes = boxes[:, :2], boxes[:, 2:]
+    start, end = np.maximum(frame[:2], 0), np.minimum(np.add(frame[:2], frame[2:]), 1)
+    if keeps_centers:
+        sizes = np.minimum(sizes, 2 * np.minimum(centers - start, end - centers))
+    low, high = np.maximum(centers - sizes / 2, start), np.minimum(centers + sizes / 2, end)
+    is_visible = ((start < centers) & (centers < end)).all(axis=1)
+    placed: Array = np.column_stack([rows[:, 0], (low + high) / 2, high - low])[is_visible]
+    return placed
+
+
+def thin_out(rows: Array, objects: Objects | None, size: Size) -> tuple[Array, Array]:
+    """Return the rows that fit in a target, and the area of the other objects, as booleans of shape (height, width).
+
+    That area must be covered, or its objects would be learned as background. Boxes of untrained classes go first.
+    """
+    is_trained = np.isin(rows[:, 0], objects.trained) if objects else np.ones(len(rows), np.bool_)
+    kept, surplus = np.split(np.lexsort((rows[:, 1], ~is_trained)), [MAX_LABELED_BOXES_PER_PICTURE])
+    area = np.zeros(size[::-1], np.bool_)
+    for chosen, is_covered in ((surplus[is_trained[surplus]], True), (kept, False)):
+        for _, x, y, width, height in rows[chosen] * (1, *size, *size):
+            left, top = (max(round(edge), 0) for edge in (x - width / 2, y - height / 2))
+            area[top : round(y + height / 2), left : round(x + width / 2)] = is_covered
+    return rows[kept], area
 
 
 def are_cells(y: Any, objects: Objects | None) -> bool:

@@ -135,6 +135,10 @@ class Targets:
             f"{self._classes - 1}, or build the model with --label-file, or with --class-name for each class"
         )
 
+    def knows(self, name: str) -> bool:
+        """Return whether a name is a class of the model. Without a model, every name is."""
+        return self.card is None or name_key(name) in self._numbers
+
     def check_decoded(self, label: str) -> None:
         """Raise `DoubtError` if a label may be a class's name in another encoding. Otherwise it is just unknown."""
         if UNDECODABLE in label and not (self.card and all(map(str.isascii, self.names))):

@@ -34,7 +34,7 @@ _CELLS_PER_BATCH: Final = 1 << 12
 _MAX_CACHED_LABELS: Final = 65_536
 """No model has more classes than this."""
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
-_LABEL_REMEDY: Final = "set `label` to the name of the label column (--label-column on the command line)"
+LABEL_REMEDY: Final = "set `label` to the name of the label column (--label-column on the command line)"
 
 
 def matches(path: Path, config: DataConfig, targets: Targets) -> bool:
@@ -72,7 +72,7 @@ def read_columns(config: DataConfig, path: Path, targets: Targets) -> tuple[str,
 def _open_table(config: DataConfig, path: Path, targets: Targets) -> Iterator[TextTable]:
     unsupported.check_is_table(path, read_start(path, config.encoding, _HEAD_CHARACTERS), unsupported.DATA_REMEDY)
     with closing(read_blocks(path, config.encoding)) as blocks:
-        yield TextTable(str(path), blocks, key=config.label_columns[0], remedy=_LABEL_REMEDY, needed=targets.needed)
+        yield TextTable(str(path), blocks, key=config.label_columns[0], remedy=LABEL_REMEDY, needed=targets.needed)
 
 
 def _survey(
@@ -120,7 +120,7 @@ class _Columns:
                 raise ConfigError(f"{table.where}: {explain_missing(name, table.names, remedy)}")
             return column
 
-        found = (find(name, _LABEL_REMEDY, needed=targets.needed) for name in targets.in_order(config.label_columns))
+        found = (find(name, LABEL_REMEDY, needed=targets.needed) for name in targets.in_order(config.label_columns))
         labels = [column for column in found if column is not None]
         self.label = labels[0] if len(labels) == 1 and targets.labels_are_classes else None
         self.targets = labels if self.label is None and (targets.needed or targets.card is None) else []

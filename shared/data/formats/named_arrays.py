@@ -14,7 +14,7 @@ from fleetfed.shared.data.fitting.tokens import TOKENS_INPUT_NAME
 from fleetfed.shared.data.formats import input_lists
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.names import find_name, first_names, name_key
-from fleetfed.shared.data.splitting.places import PLACE_DTYPE, PLACES_ARRAY_NAME
+from fleetfed.shared.data.splitting.places import PLACES_ARRAY_NAME, of_stored
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, join, output_named
 from fleetfed.shared.system import progress
@@ -135,8 +135,10 @@ def from_arrays(
     if "" in w and len(w) > 1:
         raise ConfigError(f"{where}: {first_names(list(w.values()))} overlap; provide one array, or one per output")
     x = {input_name: get(name) for input_name, name in inputs.items()}
-    if places is not None and (places.shape != (length_of(x, where),) or (places.size and places.dtype != PLACE_DTYPE)):
-        raise ConfigError(f"{where}: the array {PLACES_ARRAY_NAME} does not match the examples. Remove it")
+    if places is not None and (places.shape != (length_of(x, where),) or places.size):
+        places = of_stored(places)
+        if places is None or places.shape != (length_of(x, where),):
+            raise ConfigError(f"{where}: the array {PLACES_ARRAY_NAME} does not match the examples. Remove it")
     return Examples(x, _read_by_output(y, get, where), w=_read_by_output(w, get, where), places=places)
 
 

@@ -1,4 +1,4 @@
-"""Record where in its source each example was cut, so that `holdout` can keep related examples together."""
+"""Record where in its source each example comes from, so that `holdout` can keep related examples together."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from fleetfed.shared.data.splitting import fingerprints
 from fleetfed.shared.data.splitting.fingerprints import Fingerprints
 from fleetfed.shared.model.arrays import Array, blocks
 
-PLACE_DTYPE: Final = np.dtype([("label", "<u4"), ("stretch", "<u4"), ("first", "<i8"), ("last", "<i8"), ("cut", "?")])
+PLACE_DTYPE: Final = np.dtype(
+    [("label", "<u4"), ("stretch", "<u4"), ("first", "<i8"), ("last", "<i8"), ("cut", "?"), ("held_out", "?")]
+)
 """The place of one example.
 
 - ``label`` is equal for the examples of one class.
-- ``stretch`` identifies a labeled stretch or a recording within its class. Different stretches share no row.
+- ``stretch`` identifies a labeled stretch, a recording or the copies of a picture within its class. Different
+  stretches share no row.
 - ``first`` and ``last`` are the example's first and last row, including a forecaster's target.
-- ``cut`` is false for an example that is a whole file. Its other fields, except ``label``, mean nothing.
+- ``cut`` is false for an example that is a whole file. Its stretch and its rows then mean nothing.
+- ``held_out`` is true for an example in an export's split for validation or testing.
 """
 PLACES_ARRAY_NAME: Final = "fleetfed_places"
 """The array of places in an ``.npz`` that a local fleet writes for its devices."""
@@ -38,9 +42,27 @@ def attach(arrays: tuple[Any, ...], places: Array | None) -> tuple[Any, ...]:
     return placed
 
 
+def of_stored(stored: Array) -> Array | None:
+    """Return the places in an array from a file, which may lack ``held_out``; None if it holds something else."""
+    fields = stored.dtype.descr
+    if fields not in (PLACE_DTYPE.descr, PLACE_DTYPE.descr[:-1]):
+        return None
+    places = np.zeros(stored.shape, PLACE_DTYPE)
+    places[[name for name, _ in fields]] = stored
+    return places
+
+
+def declared_holdout(places: Array | None) -> Array | None:
+    """Return whether each example is held out by its export; None unless the examples are on both sides."""
+    if places is None or places["held_out"].all() or not places["held_out"].any():
+        return None
+    return places["held_out"]
+
+
 def of_windows(last: Array, length: int, *, label: ArrayLike = 0, stretch: ArrayLike = 0) -> Array:
     """Return the places of windows of ``length`` rows that end in the rows ``last``, of shape (n,)."""
-    places = np.ones(len(last), PLACE_DTYPE)
+    places = np.zeros(len(last), PLACE_DTYPE)
+    places["cut"] = True
     places["label"] = label
     places["stretch"] = np.asarray(stretch).astype(np.uint32)
     places["first"] = last - length + 1

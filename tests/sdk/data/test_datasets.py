@@ -14,6 +14,7 @@ from fleetfed_testing.small_models import with_output
 from fleetfed.models import zoo
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.datasets import PartitionConfig
+from fleetfed.sdk.data.device_files import device_files
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load as load_dataset
 from fleetfed.shared.errors import ConfigError
@@ -154,16 +155,16 @@ def test_devices_keep_all_examples_if_a_validation_file_exists(tmp_path: Path) -
 def test_device_names_are_derived_from_file_names(tmp_path: Path) -> None:
     write(tmp_path / "data", **{"Living room": 5, "g-force": 5, "keys": 5, "d-1": 5})
     (tmp_path / "data" / "notes.txt").write_text("no data")
-    assert set(datasets.device_files(tmp_path / "data")) == {"living-room", "device-g-force", "device-keys", "d-1"}
+    assert set(device_files(tmp_path / "data")) == {"living-room", "device-g-force", "device-keys", "d-1"}
 
 
 def test_colliding_device_names_and_empty_directory_are_rejected(tmp_path: Path) -> None:
     write(tmp_path / "data", Bath=5, bath=5)
     with pytest.raises(ConfigError, match="both map to the device name 'bath'"):
-        datasets.device_files(tmp_path / "data")
+        device_files(tmp_path / "data")
     (tmp_path / "empty").mkdir()
     with pytest.raises(ConfigError, match="no data for devices"):
-        datasets.device_files(tmp_path / "empty")
+        device_files(tmp_path / "empty")
 
 
 def test_all_unusable_files_are_reported_in_one_error(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Decode picture files with Pillow, and stretch them to one shape. Pillow is optional, so it is imported late."""
+"""Decode picture files with Pillow, and give them one shape. Pillow is optional, so it is imported late."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.fitting.frames import PADDING_BYTE, Frame, Size
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats.folders.decoding import Shape, most_frequent_header, required_shape
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.cells import visible_fractions
+from fleetfed.shared.model.pixels import Fit
 from fleetfed.shared.system import extras
 
 if TYPE_CHECKING:
@@ -46,12 +47,11 @@ _DECODER_VERSION: Final = 2
 
 
 class Pictures:
-    """Decodes images, and stretches them to one shape, as ``keras.utils.image_dataset_from_directory`` does.
-
-    For a FOMO, it crops their center to that shape's proportions first, as Edge Impulse does by default.
+    """Decodes images, and fits them to one shape as the model's card says.
 
     Attributes:
         form: the settings on which the result of `decode` depends.
+        size: the width and height of that result.
     """
 
     def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
@@ -76,13 +76,22 @@ class Pictures:
             width = min(width, _MAX_PREVIEW_SIDE_PIXELS)
         if not self._shape:
             self._shape = height, width, channels
-        self._crops = bool(targets.objects and targets.objects.grid)
-        version = (_DECODER_VERSION, "cropped") if self._crops else _DECODER_VERSION
+        self._fit = targets.card.picture_fit if targets.card else Fit.STRETCH
+        self.size = self._shape[1], self._shape[0]
+        version = _DECODER_VERSION, self._fit.value
         self.form = self._shape, self._channels_first, self._has_high_bit_depth, self._is_preview, version
 
     def count(self, _: Path) -> int:
         """Return the number of examples in a file."""
         return 1
+
+    def frame(self, path: Path) -> Frame:
+        """Return where a picture lies in the result of `decode`. Raise as `upright_size`."""
+        return Frame() if self._fit is Fit.STRETCH else Frame.of(upright_size(path), self.size, self._fit)
+
+    def cover(self, x: Array, area: Array) -> Array:
+        """Return a result of `decode` in which an area is gray. ``area`` is boolean, of shape (height, width)."""
+        return np.where(area if self._channels_first else area[..., None], x.dtype.type(PADDING_BYTE), x)
 
     def decode(self, path: Path, _: int) -> dict[str, Array]:
         """Return as ``x`` a batch of one image: uint8, or float32 for gray images of more than eight bits."""
@@ -98,24 +107,38 @@ class Pictures:
             mode = "F" if has_high_bit_depth else _PILLOW_MODES_BY_CHANNELS[channels]
             # NEAREST does not average pixels, so a preview keeps the image's pixel statistics.
             resample = Resampling.NEAREST if self._is_preview else Resampling.BILINEAR
-            stretched = _stretch_upright(image, mode, (width, height), resample, crops=self._crops)
-        pixels = np.broadcast_to(np.asarray(stretched).reshape(1, height, width, -1), (1, *self._shape))
+            fitted = _fit_upright(image, mode, self.size, resample, self._fit)
+        pixels = np.broadcast_to(np.asarray(fitted).reshape(1, height, width, -1), (1, *self._shape))
         if self._channels_first:
             pixels = np.moveaxis(pixels, -1, 1)
         return {"x": pixels}
 
 
-def upright_size(path: Path) -> tuple[int, int]:
+def upright_size(path: Path) -> Size:
     """Return a picture's width and height after its rotation. Raise `ConfigError` or `OSError` if it is unusable."""
+    with _decoding(path):
+        _, height, width, _ = _header(path)
+    return width, height
+
+
+def read_stored(path: Path) -> Image:
+    """Return an upright picture in its own mode, such as a mask with a palette. Raise as `upright_size`."""
+    with _decoding(path), _open(path) as image:
+        image.load()
+        turn = _turn(image.getexif())
+        return image.copy() if turn is None else image.transpose(turn)
+
+
+@contextmanager
+def _decoding(path: Path) -> Iterator[None]:
     extras.require("images", "PIL", purpose="a directory of images")
     try:
-        _, height, width, _ = _header(path)
+        yield
     # Pillow raises errors of any type for a corrupt file.
     except Exception as error:
         if isinstance(error, ConfigError | MemoryError) or getattr(error, "errno", None):
             raise
         raise ConfigError(f"{path} cannot be decoded: {error}. Replace or remove the file") from error
-    return width, height
 
 
 @contextmanager
@@ -211,17 +234,16 @@ def _swaps_axes(turn: Transpose | None) -> bool:
     return turn is not None and turn.name in ("TRANSPOSE", "TRANSVERSE", "ROTATE_90", "ROTATE_270")
 
 
-def _stretch_upright(image: Image, mode: str, size: tuple[int, int], resample: Resampling, *, crops: bool) -> Image:
+def _fit_upright(image: Image, mode: str, size: Size, resample: Resampling, fit: Fit) -> Image:
     turn = _turn(image.getexif())
     upright = (image.height, image.width) if _swaps_axes(turn) else image.size
-    visible = visible_fractions(upright, size) if crops else (1.0, 1.0)
+    frame = Frame.of(upright, size, fit)
     if math.prod(image.size) > _BAND_PIXELS:
-        width = min(round(size[0] / visible[0]), max(upright[0], size[0]))
+        width = min(round(size[0] * frame.width), max(upright[0], size[0]))
         image = _narrowed(image, mode, width, resample, is_sideways=_swaps_axes(turn))
     if turn is not None:
         image = image.transpose(turn)
-    left, top = ((1 - fraction) / 2 * side for fraction, side in zip(visible, image.size, strict=True))
-    return _converted(image, mode).resize(size, resample, (left, top, image.width - left, image.height - top))
+    return frame.resize(_converted(image, mode), size, resample)
 
 
 def _narrowed(image: Image, mode: str, width: int, resample: Resampling, *, is_sideways: bool) -> Image:

@@ -13,6 +13,7 @@ from fleetfed_testing.documents import ROOT
 from fleetfed_testing.programs import require
 
 from fleetfed.sdk.data import datasets
+from fleetfed.sdk.data.device_files import is_per_device
 from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import DataError, DataProblem
@@ -33,7 +34,7 @@ def test_inbox_is_neither_read_nor_watched_nor_taken_for_a_device(camera: Path) 
     (camera / ".inbox/half-written.png").write_bytes(b"\x89PNG")
     data = dataset.load(config)
     assert (len(data), data.notes, sources.stamp(config)) == (4, (), stamp)
-    assert not datasets.is_per_device(camera)
+    assert not is_per_device(camera)
     assert datasets.paths_of(camera.parent) == {"one": camera}
 
 

@@ -1,184 +1,226 @@
-"""Read a directory of pictures with label files in YOLO's text format, or with Edge Impulse's lists of boxes.
+"""The boxes of a directory's pictures, in the formats of YOLO, Pascal VOC, COCO and Edge Impulse.
 
-Box coordinates refer to the upright picture, as labeling tools show it. They stay valid if the media reader stretches
-it. For a FOMO, it crops the picture, so the boxes are cropped too. Labels are small, and are not cached.
+Box coordinates refer to the upright picture, as labeling tools show it. Labels are small, and are not cached.
 """
 
 from __future__ import annotations
 
-import itertools
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
 
-from fleetfed.shared.data.examples import Examples
-from fleetfed.shared.data.fitting import box_rows as rows
+import numpy as np
+
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.fitting import box_rows
+from fleetfed.shared.data.fitting.frames import Frame
 from fleetfed.shared.data.fitting.targets import Targets
-from fleetfed.shared.data.formats.folders import media
+from fleetfed.shared.data.formats.folders import edge_impulse
+from fleetfed.shared.data.formats.folders.boxes import coco, voc, yolo
 from fleetfed.shared.data.formats.folders.boxes.class_lists import Names, files_above, read_names
-from fleetfed.shared.data.formats.folders.boxes.edge_impulse import parse_box
-from fleetfed.shared.data.formats.folders.boxes.layout import Layout, has_exports
-from fleetfed.shared.data.formats.folders.pictures import upright_size
+from fleetfed.shared.data.formats.folders.boxes.data_yaml import YAML_SUFFIXES
+from fleetfed.shared.data.formats.folders.boxes.export import BoxExport
+from fleetfed.shared.data.formats.folders.boxes.pixel_boxes import PixelBoxes
+from fleetfed.shared.data.formats.folders.folder import Folder
+from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeling
+from fleetfed.shared.data.formats.folders.pictures import Pictures, upright_size
 from fleetfed.shared.data.formats.listing import Entry
-from fleetfed.shared.data.intake import Intake
-from fleetfed.shared.data.names import first_names, name_key
-from fleetfed.shared.data.text.lines import number_lines, read_blocks
-from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MAX_CLASSES
-from fleetfed.shared.model.cells import visible_fractions
-from fleetfed.shared.model.pixels import picture_shape
+from fleetfed.shared.data.names import first_names
+from fleetfed.shared.data.text.lines import UNDECODABLE, explain_undecodable
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.boxes import MAX_CLASSES, MAX_LABELED_BOXES_PER_PICTURE
 
-_MAX_LABEL_FILE_LINES: Final = 10_000
-"""This is far more than the boxes that a picture may have, so a longer file is rejected anyway."""
+_Rows = list[list[float]]
 
 
-def read_boxes(intake: Intake, directory: Path, targets: Targets) -> Examples:
-    """Read the newest labeled pictures; return and raise as `media.read`."""
-    layout = Layout(directory, intake.config.encoding)
-    if not (layout.labeled and (layout.has_lists or has_exports(directory))):
-        raise DataError(
-            DataProblem.MISSING,
-            f"{directory} has no labeled pictures. An object detector needs images/NAME.jpg and labels/NAME.txt, "
-            "both files next to a classes.txt, or pictures in a bounding_boxes.labels. Export in YOLO's or Edge "
-            "Impulse's format, and use the export's top directory",
-        )
-    if layout.has_lists and targets.card and not targets.names:
-        raise DataError(
-            DataProblem.UNFIT,
-            f"{directory} names the classes, but the model does not, so they cannot be matched. Build the model with "
-            "its --label-file. Edge Impulse's deployments include it as labels.txt",
-        )
-    labels = _Labels(directory, layout, targets, intake.config.encoding)
-    content = media.read_entries(intake, directory, layout.labeled, targets, labels.read)
-    intake.notes += [*layout.notes(), *labels.notes()]
-    return content
+class Boxes(Labeling):
+    """Parses the labels of one load, and maps their classes to the model's class numbers.
 
+    Some exports have several formats. YOLO's files come first if their classes have names, then lists, then VOC's.
+    """
 
-class _Labels:
-    """Parses the label files of one load, and maps their classes to the model's class indices."""
+    def __init__(self, folder: Folder, config: DataConfig, targets: Targets) -> None:
+        super().__init__(folder, config, targets)
+        self._export = BoxExport(folder)
+        self.media, self.labeled = self._export.pictures, self._export.labeled
+        self._names: dict[Path, Names | None] = {}
+        self._ignored: dict[Entry, list[str]] = {}
+        self._cropped: dict[Entry, int] = {}
+        self._crowded: set[Path] = set()
 
-    def __init__(self, directory: Path, layout: Layout, targets: Targets, encoding: str) -> None:
-        self._encoding = encoding
-        self._directory = directory
-        self._layout = layout
-        self._targets = targets
-        self._unnamed: set[int] = set()
-        self._cropped_counts: dict[Entry, int] = {}
-        parents = {path.parent for picture in layout.labeled for path, _, _ in layout.label_files(picture)}
-        self._names = {parent: self._find_names(parent) for parent in sorted(parents)}
+    @staticmethod
+    def is_described(directory: Path) -> bool:
+        """Return whether a directory has boxes in any format."""
+        return any(module.has_boxes(directory) for module in (yolo, edge_impulse, voc, coco))
+
+    @classmethod
+    def matches(cls, directory: Path, config: DataConfig, targets: Targets) -> bool:
+        """Return whether a directory is read for an object detector, or has boxes and the model needs no labels."""
+        return bool(targets.objects) or (not targets.needed and super().matches(directory, config, targets))
+
+    def record(self, entry: Entry) -> object:
+        """Return a picture and its labels."""
+        return self._export.record(entry)
+
+    def check(self) -> None:
+        """Reject a directory without labels, and classes that cannot be matched with the model's."""
+        directory, targets = self.folder.directory, self.targets
+        if not self.labeled:
+            raise DataError(
+                DataProblem.MISSING,
+                f"{directory} has no labeled pictures. An object detector needs images/NAME.jpg and labels/NAME.txt, "
+                "or an export in the format of Pascal VOC, COCO or Edge Impulse. Use the export's top directory",
+            )
+        files = [(picture, file) for picture in self.labeled for file in self._export.label_files(picture, yolo.SUFFIX)]
+        self._names = {parent: self._find_names(parent) for parent in sorted({file[0].parent for _, file in files})}
+        has_names = any(self._names.values()) or any(map(self._has_named_boxes, self.labeled))
+        if has_names and targets.card and not targets.names:
+            raise DataError(
+                DataProblem.UNFIT,
+                f"{directory} names the classes, but the model does not, so they cannot be matched. Build the model "
+                "with its --label-file. If the labels already have the model's class numbers, remove the list of names",
+            )
+        for picture, (path, size, _) in files if targets.objects and len(targets.names) > 1 else ():
+            if size and not (self._names[path.parent] or self._has_named_boxes(picture)):
+                raise DataError(
+                    DataProblem.UNFIT,
+                    f"{directory} does not say what the class numbers in {path} mean. Put their names into a "
+                    "classes.txt or the export's YAML file, in this directory. If the labels have the model's own "
+                    "numbers, copy its label file there as classes.txt",
+                )
+
+    def _has_named_boxes(self, picture: Entry) -> bool:
+        return picture[0] in self._export.listed or bool(self._export.label_files(picture, voc.SUFFIX))
 
     def _find_names(self, parent: Path) -> Names | None:
         """Return the class names for the label files in a subdirectory."""
-        paths = self._layout.name_files
+        directory, export = self.folder.directory, self._export
+        paths = export.name_files
+        if any(file.is_relative_to(directory) for file in export.descriptions):
+            paths = [
+                each
+                for each in paths
+                if each.suffix.lower() not in YAML_SUFFIXES or directory / each in export.descriptions
+            ]
         nearby = [
             path for path in paths if parent.is_relative_to(path.parent) or path.parent == parent.parent / "images"
         ]
-        # A split without a list of names uses another split's list. Otherwise, its class indices would be mistaken for
-        # the model's class indices.
-        names = (
-            read_names((self._directory / path for path in nearby), self._encoding)
-            or read_names((self._directory / path for path in paths), self._encoding)
-            or read_names(files_above(self._directory), self._encoding)
+        # A split without a list of names uses another split's list.
+        inside = [[directory / path for path in each] for each in (nearby, paths)]
+        lists = (
+            read_names(each, self.folder.encoding) for each in (*inside, export.descriptions, files_above(directory))
         )
-        if names and self._targets.card and not self._targets.names:
-            raise DataError(
-                DataProblem.UNFIT,
-                f"{names.file} names the classes, but the model does not, so they cannot be matched. Build the model "
-                "with its --label-file. If the labels already have the model's class numbers, remove the list of names",
-            )
-        return names
+        return next(filter(None, lists), None)
 
-    def read(self, picture: Entry) -> tuple[Array, object]:
-        """Return a picture's target and its `Layout.record`; raise `ConfigError` or `OSError` if it is unusable."""
-        path = self._directory / picture[0]
-        readings = {file: self._read_listed(picture, file, boxes) for file, boxes in self._layout.listed(picture)}
-        if self._layout.label_files(picture):
-            file = self._layout.label_file(picture)
-            readings[file] = self._read_file(file)
-        (file, box_rows), *others = readings.items()
-        for other_file, other_rows in others:
-            if not rows.are_same(box_rows, other_rows):
-                problem = f"{path} has different boxes in {file} and in {other_file}"
+    def read(self, entry: Entry, decoder: Decoder) -> Label:
+        """Return a picture's boxes in fractions of the model's input. A repeated box counts once."""
+        assert isinstance(decoder, Pictures)
+        objects = self.targets.objects
+        rows = np.reshape(list(dict.fromkeys(map(tuple, self._read_rows(entry)))), (-1, 5))
+        if len(rows) and (frame := decoder.frame(self.folder.directory / entry[0])) != Frame():
+            placed = box_rows.place(rows, frame, keeps_centers=bool(objects and objects.grid))
+            self._cropped[entry] = len(rows) - len(placed)
+            rows = placed
+        area = None
+        if len(rows) > MAX_LABELED_BOXES_PER_PICTURE:
+            self._crowded.add(entry[0])
+            rows, area = box_rows.thin_out(rows, objects, decoder.size)
+        return Label(box_rows.as_target(rows.tolist()), area)
+
+    def _read_rows(self, picture: Entry) -> _Rows:
+        export = self._export
+        file = export.label_file(picture, yolo.SUFFIX)
+        if file and (self._names[file.parent] or not self._has_named_boxes(picture)):
+            return self._read_yolo(picture, file)
+        sources = export.listed.get(picture[0], [])
+        if not sources and (file := export.label_file(picture, voc.SUFFIX)):
+            sources = [voc.read_boxes(self.folder.directory, file, self.folder.encoding)]
+        rows, *others = [self._read_pixels(picture, source) for source in sources] or [[]]
+        for source, other in zip(sources[1:], others, strict=True):
+            if not box_rows.are_same(rows, other):
+                path = self.folder.directory / picture[0]
+                problem = f"{path} has different boxes in {sources[0].source} and in {source.source}"
                 raise DataError(DataProblem.UNFIT, f"{problem}. Remove the file that is outdated")
-        card = self._targets.card
-        if box_rows and card and card.objects and card.objects.grid and (shape := picture_shape(card.input_shape)):
-            visible = rows.crop(box_rows, visible_fractions(upright_size(path), (shape.width, shape.height)))
-            self._cropped_counts[picture] = len(box_rows) - len(visible)
-            box_rows = visible
-        try:
-            return rows.as_target(box_rows), self._layout.record(picture)
-        except ValueError as error:
-            where = path if self._layout.listed(picture) else self._directory / file
-            raise DataError(DataProblem.UNFIT, f"{where}: {error}") from error
+        return rows
 
-    def _read_listed(self, picture: Entry, file: Path, boxes: Any) -> list[list[float]]:
-        size = upright_size(self._directory / picture[0])
-        try:
-            if not isinstance(boxes, list):
-                raise ValueError(f"expected a list of boxes, found {boxes!r:.60}. Use [] for a picture without any")
-            named = [parse_box(box, size) for box in boxes]
-            box_rows = [[self._targets.number_of_name(name), *box] for name, box in named]
-            for row in box_rows:
-                rows.check_row(row)
-        except ValueError as error:
-            raise DataError(DataProblem.UNFIT, f"{self._directory / file}: {picture[0].name}: {error}") from error
-        return box_rows
-
-    def _read_file(self, file: Path) -> list[list[float]]:
-        path = self._directory / file
-        box_rows = []
-        with closing(read_blocks(path, self._encoding)) as blocks:
-            for number, line in itertools.islice(number_lines(blocks), _MAX_LABEL_FILE_LINES):
-                try:
-                    box_rows.append(self._parse(line, self._names[file.parent]))
-                except ValueError as error:
-                    raise DataError(DataProblem.UNFIT, f"{path}: line {number}: {error}") from error
-        return box_rows
-
-    def _parse(self, line: str, names: Names | None) -> list[float]:
-        try:
-            row = [float(word) for word in line.split()]
-        except ValueError:
-            row = []
-        if len(row) != 5:
-            # Extra columns could be a polygon, keypoints or a track id. They look alike, so reject them all.
-            remedy = "Export without confidences, track ids, angles, keypoints or polygons"
-            if len(row) < 5:
-                remedy = "Correct or remove the line"
-            raise ValueError(f"expected 5 numbers ({rows.ROW_FORMAT}), found {line.strip()[:60]!r}. {remedy}")
-        objects = self._targets.objects
-        rows.check_row(row, objects.classes if objects and not names else MAX_CLASSES)
-        return [self._model_class(int(row[0]), names), *row[1:]]
-
-    def _model_class(self, number: int, names: Names | None) -> int:
+    def _read_yolo(self, picture: Entry, file: Path) -> _Rows:
+        path, names, objects = self.folder.directory / file, self._names[file.parent], self.targets.objects
+        classes = objects.classes if objects and not names else MAX_CLASSES
+        has_keypoints = any(description.has_keypoints for description in self._export.descriptions.values())
+        lines = yolo.read_rows(path, self.folder.encoding, classes, has_keypoints=has_keypoints)
         if names is None:
-            self._unnamed.add(number)
-            return number
-        if number not in names.by_number:
-            raise ValueError(f"class {number} has no name in {names.file}, which counts from 0. Correct one of them")
+            return [row for _, row in lines]
+        for number, row in lines:
+            if row[0] not in names.by_number:
+                problem = f"class {row[0]:g} has no name in {names.file}, which counts from 0"
+                raise DataError(DataProblem.UNFIT, f"{path}: line {number}: {problem}. Correct one of them")
         try:
-            return self._targets.number_of_name(names.by_number[number])
+            return self._number(picture, [(names.by_number[int(row[0])], row[1:]) for _, row in lines])
         except ValueError as error:
-            raise ValueError(f"{error}. Give it the model's name in {names.file}, or remove its boxes") from error
+            raise DataError(DataProblem.UNFIT, f"{path}: {error}") from error
+
+    def _read_pixels(self, picture: Entry, source: PixelBoxes) -> _Rows:
+        size = upright_size(self.folder.directory / picture[0])
+        try:
+            rows = self._number(picture, source.parse(size))
+            for row in rows:
+                box_rows.check_row(row)
+        except ValueError as error:
+            where = f"{self.folder.directory / source.source}: {picture[0].name}"
+            raise DataError(DataProblem.UNFIT, f"{where}: {error}") from error
+        return rows
+
+    def _number(self, picture: Entry, boxes: list[tuple[str, list[float]]]) -> _Rows:
+        """Return the rows of named boxes, without those of classes that the model lacks."""
+        unknown = [name for name, _ in boxes if not self.targets.knows(name)]
+        for name in unknown[:1]:
+            if UNDECODABLE in name:
+                raise ValueError(explain_undecodable(name))
+            # Ignoring another name for a trained class would teach that its objects are background.
+            if self._unnamed_trained:
+                raise ValueError(
+                    f"{name[:40]!r} is not one of the model's classes, and the export lacks "
+                    f"{first_names(self._unnamed_trained)}, which the model trains. If they are the same, use the "
+                    "model's name. Otherwise, add the trained classes to the export's list of names or a classes.txt"
+                )
+        self._ignored[picture] = unknown
+        return [[self.targets.number_of_name(name), *box] for name, box in boxes if self.targets.knows(name)]
+
+    @cached_property
+    def _unnamed_trained(self) -> list[str]:
+        """The classes that the model trains, and that the export does not name."""
+        export, objects = self._export, self.targets.objects
+        names = set(export.categories)
+        for listed in filter(None, self._names.values() or [self._find_names(Path())]):
+            names.update(listed.by_number.values())
+        for picture in self.labeled:
+            names.update(*(source.names() for source in export.listed.get(picture[0], ())))
+            for path, _, _ in export.label_files(picture, voc.SUFFIX):
+                with suppress(ConfigError, OSError):
+                    names |= voc.read_boxes(self.folder.directory, path, self.folder.encoding).names()
+        numbers = set()
+        for name in filter(self.targets.knows, names):
+            with suppress(ValueError):
+                numbers.add(self.targets.number_of_name(name))
+        return [objects.name_of(number) for number in objects.trained if number not in numbers] if objects else []
 
     def notes(self) -> Iterator[str]:
         """Yield notes on how the labels were interpreted."""
-        if count := sum(self._cropped_counts.values()):
-            yield f"ignored {count} boxes outside the central part of their picture, which is all that a FOMO sees"
-        objects = self._targets.objects
-        if not (objects and objects.names):
-            return
-        if self._unnamed:
-            meaning = ", ".join(f"{number} is {objects.name_of(number)!r}" for number in sorted(self._unnamed)[:3])
-            yield f"the labels have no class names, so the model's numbers apply ({meaning}). Add a classes.txt"
-        names_by_file = {names.file: names.by_number for names in self._names.values() if names}
-        for file, by_number in names_by_file.items():
-            listed = set(map(name_key, by_number.values()))
-            missing = [name for name in map(objects.name_of, objects.trained) if name_key(name) not in listed]
-            if missing:
-                yield (
-                    f"{file} lacks {first_names(missing)}, which the model trains. Such objects in these pictures "
-                    "count as background. Label them too"
-                )
+        yield from self._export.notes()
+        if count := sum(self._cropped.values()):
+            yield f"ignored {count} boxes outside the central part of their picture, which is all that the model sees"
+        if ignored := Counter(name for names in self._ignored.values() for name in names):
+            yield f"ignored {ignored.total()} boxes of classes that the model lacks: {first_names(list(ignored))}"
+        if self._crowded:
+            yield (
+                f"{len(self._crowded)} pictures have over {MAX_LABELED_BOXES_PER_PICTURE} boxes, such as "
+                f"{min(self._crowded)}. The other objects are covered with gray"
+            )
+        names = next(filter(None, self._names.values()), None)
+        if names and self.targets.names and self._unnamed_trained:
+            yield (
+                f"{names.file} lacks {first_names(self._unnamed_trained)}, which the model trains. Such objects in "
+                "these pictures count as background. Label them too"
+            )

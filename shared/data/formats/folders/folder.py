@@ -1,0 +1,157 @@
+"""List a directory of pictures or recordings, and find the split of each."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import unicodedata
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from functools import cached_property
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from fleetfed.shared.data.formats import listing
+from fleetfed.shared.data.splitting.split_names import Split, split_directories, split_named, splits_among
+from fleetfed.shared.data.text.lines import number_lines, read_blocks
+
+IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
+AUDIO_SUFFIXES: Final = (".wav", ".flac", ".ogg")
+PICTURE_DIRECTORIES: Final = frozenset({"images", "image", "imgs", "jpegimages"})
+LABEL_DIRECTORIES: Final = frozenset({"labels", "annotations", "masks", "mask", "segmentationclass"})
+"""Exports keep pictures and their labels in directories with these names, and pair them by the rest of the path."""
+_MAX_NAMESAKES: Final = 1000
+"""A name that more files share is found only by its exact path."""
+
+
+def is_media(path: Path) -> bool:
+    """Return whether a file's name is that of an image or an audio file."""
+    return path.suffix.lower() in IMAGE_SUFFIXES + AUDIO_SUFFIXES
+
+
+def is_picture(path: Path) -> bool:
+    """Return whether a file's name is that of an image."""
+    return path.suffix.lower() in IMAGE_SUFFIXES
+
+
+def is_metadata(path: Path) -> bool:
+    """Return whether a file is one that exports have beside their data, so that no note needs to name it."""
+    is_text = path.name.upper().startswith(("README", "LICENSE"))
+    return is_text or path.suffix in (".data", ".cache") or (path.suffix == ".txt" and bool(split_named(path.stem)))
+
+
+def has_media(directory: Path) -> bool:
+    """Return whether a path is a directory with a picture or a recording, at any depth."""
+    with suppress(OSError):
+        return any(is_media(path) for path, _, _ in listing.files(directory))
+    return False
+
+
+def pairing_key(path: Path) -> tuple[str, ...]:
+    """Return what a picture and its label file have in common."""
+    roles = PICTURE_DIRECTORIES | LABEL_DIRECTORIES
+    return *(part for part in path.parts[:-1] if part.lower() not in roles), path.stem
+
+
+def is_export(directory: Path, is_described: Callable[[Path], bool]) -> bool:
+    """Return whether a directory has a description, or its splits have. A parent of devices or classes has neither."""
+    if is_described(directory):
+        return True
+    names = [path.name for path in subdirectories(directory) if is_described(path)]
+    return bool(splits_among(names)) or (bool(names) and all(name.isalpha() and split_named(name) for name in names))
+
+
+def has_exports(directory: Path, is_described: Callable[[Path], bool]) -> bool:
+    """Return whether a directory is an export, or contains some."""
+    return any(is_export(path, is_described) for path in (directory, *subdirectories(directory)))
+
+
+def subdirectories(directory: Path) -> list[Path]:
+    """Like `listing.peek`, without files."""
+    # Unlike the methods of `Path`, the `os.path` functions do not raise if access to the directory is denied.
+    return list(filter(os.path.isdir, listing.peek(directory)))
+
+
+def _normal_parts(path: Path | str) -> tuple[str, ...]:
+    """Return a path in one spelling. Archives from macOS decompose accented letters."""
+    return PurePosixPath(unicodedata.normalize("NFC", os.path.normpath(str(path).replace("\\", "/")))).parts
+
+
+class Folder:
+    """The files of a directory. All paths are relative to it.
+
+    Attributes:
+        directory, encoding: as given.
+        media, others: the pictures and recordings, and all other files. Both are sorted oldest first.
+        splits: the subdirectories that are splits.
+
+    Raises:
+        OSError: the directory or a list of a split's files cannot be read.
+    """
+
+    def __init__(self, directory: Path, encoding: str) -> None:
+        self.directory = directory
+        self.encoding = encoding
+        files = sorted(listing.files(directory), key=lambda entry: entry[2])
+        self.media = [entry for entry in files if is_media(entry[0])]
+        self.others = [entry for entry in files if not is_media(entry[0])]
+        self.splits = split_directories(path.parent for path, _, _ in self.media)
+        self._declared: dict[Path, Split] = {}
+        for path, _, _ in self.others:
+            if path.suffix.lower() == ".txt" and (split := split_named(path.stem)) and path.stem not in self._by_stem:
+                self.declare(self.listed_in(path), split)
+
+    def declare(self, paths: Iterable[Path], split: Split) -> None:
+        """Put files into a split, whatever their directory is called. A file in several splits trains if one does."""
+        for path in paths:
+            if self._declared.get(path) is not Split.TRAINING:
+                self._declared[path] = split
+
+    def split_directory(self, path: Path) -> Path | None:
+        """Return the innermost of `splits` that holds a file."""
+        return next(filter(self.splits.__contains__, path.parents), None) if self.splits else None
+
+    def split_of(self, path: Path) -> Split | None:
+        """Return a file's split, if it has one."""
+        directory = self.split_directory(path)
+        return self._declared.get(path) or (None if directory is None else self.splits[directory])
+
+    def listed_in(self, path: Path) -> list[Path]:
+        """Return the media that a text file names, one on each line."""
+        with closing(read_blocks(self.directory / path, self.encoding)) as blocks:
+            lines = itertools.islice(number_lines(blocks), 2 * len(self.media))
+            return [file for _, line in lines for file in self._closest(line.strip(), path.parent)]
+
+    def locate(self, name: str, base: Path) -> Path | None:
+        """Return the only file that a description in the directory ``base`` can mean by a name or a path."""
+        files = self._closest(name, base)
+        return files[0] if len(files) == 1 else None
+
+    def _closest(self, name: str, base: Path) -> list[Path]:
+        """Return the files whose path has the longest end in common with a name, which is often from another machine."""
+        if file := self._by_path.get(_normal_parts(os.path.join(base, name.replace("\\", "/")))):
+            return [file]
+        *parents, last = _normal_parts(name) or ("",)
+        stem, suffix = os.path.splitext(last)
+        candidates = self._by_stem.get(last) or [path for path in self._by_stem.get(stem, ()) if path.suffix == suffix]
+        if len(candidates) > _MAX_NAMESAKES:
+            return []
+
+        def closeness(path: Path) -> tuple[int, bool]:
+            common = os.path.commonprefix([parents[::-1], list(path.parent.parts[::-1])])
+            return len(common), path.is_relative_to(base)
+
+        best = max(map(closeness, candidates), default=None)
+        return [path for path in candidates if closeness(path) == best]
+
+    @cached_property
+    def _by_path(self) -> dict[tuple[str, ...], Path]:
+        return {_normal_parts(path): path for path, _, _ in self.media}
+
+    @cached_property
+    def _by_stem(self) -> dict[str, list[Path]]:
+        paths = defaultdict(list)
+        for path, _, _ in self.media:
+            paths[unicodedata.normalize("NFC", path.stem)].append(path)
+        return dict(paths)
