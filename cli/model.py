@@ -72,6 +72,12 @@ _start_option = click.option(
     type=click.Choice(["trained", "new-head", "random"]),
     help="State of the weights, which decides how the model trains by default.  [default: guessed from the weights]",
 )
+_fit_option = click.option(
+    "--fit",
+    type=click.Choice(["stretch", "crop", "pad"]),
+    help="How your application gives a picture the input's size.  [default: pad for a YOLO, crop for a FOMO, "
+    "otherwise stretch]",
+)
 _import_options = combined(
     click.option(
         "--examples",
@@ -182,6 +188,7 @@ def _read_targets(data: Path | None, targets: Path | None, reading: DataConfig) 
 @describing_options
 @source_options
 @_start_option
+@_fit_option
 @_target_options
 @_import_options
 @column_options
@@ -262,9 +269,10 @@ def build(
         from fleetfed.models import builder
 
         notify(f"Building {source}; TensorFlow takes a while to start …")
+        fit = build_options.pop("fit", "")
         built = builder.build_from_source(
             source, y=_read_targets(data, targets, reading), on_progress=notify, **build_options
-        )
+        ).with_fit(fit)
     if data:
         built = _with_inputs_of(data, reading, built)
     if is_on_device:
@@ -366,6 +374,7 @@ def _require_keras(build_options: dict[str, Any], *, purpose: str) -> None:
 @describing_options
 @source_options
 @_start_option
+@_fit_option
 @_target_options
 @_import_options
 @column_options
@@ -454,18 +463,20 @@ def _diagnose_keras(
 ) -> tuple[Findings, BuiltModel | None]:
     from fleetfed.models import builder
     from fleetfed.models.assembly.built import describe_input
+    from fleetfed.models.assembly.pictures import with_fit
 
     _require_keras(build_options, purpose="checking a model")
+    fit = build_options.pop("fit", "")
     described = ("input_range", "class_names", "columns", "sample_rate")
     hints = {name: value for name, value in build_options.items() if name not in described}
     findings = builder.diagnose(source, y=y, **hints)
     if findings.problems:
         return findings, None
     inputs = describe_input(findings.inputs, build_options.get("input_range"), "", build_options.get("columns", ()))
-    findings = replace(findings, inputs=inputs)
+    findings = replace(findings, inputs=with_fit(inputs, fit))
     if not has_data:
         return findings, None
-    built = builder.build_from_source(source, y=y, **build_options)
+    built = builder.build_from_source(source, y=y, **build_options).with_fit(fit)
     takes_pictures = any(model_input.pixel_rule for model_input in findings.inputs)
     return findings, built if takes_pictures or built.card.counts_as_trained else None
 

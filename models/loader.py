@@ -29,7 +29,8 @@ class SourceKind(Enum):
 def source_kind(source: str | Path) -> SourceKind:
     """Return what a model's name refers to. Raise `ConfigError` if it has no supported form."""
     name = str(source)
-    reject_other_formats(name)
+    if not tflite_source.is_tflite(name):
+        reject_other_formats(name)
     if name in zoo.MODEL_NAMES:
         return SourceKind.BUILT_IN
     if description.is_description(name):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
@@ -40,8 +41,15 @@ _BUFFER_DATA_FIELD: Final = 0
 
 
 def is_tflite(source: str | Path) -> bool:
-    """Return whether a model's name refers to a .tflite file, which may also end in .lite."""
-    return Path(source).suffix in _SUFFIXES
+    """Return whether a model's name refers to a .tflite file, by its suffix or else by its first bytes."""
+    path = Path(source)
+    if path.suffix in _SUFFIXES:
+        return True
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return file.read(8)[4:] == b"TFL3"
+    return False
 
 
 def is_ordinary(source: str | Path) -> bool:
@@ -151,7 +159,7 @@ def read_card(path: Path) -> ModelCard | None:
 
 def _has_card(path: Path) -> bool:
     # A build of NAME.lite writes NAME.tflite and NAME.card, and that card does not describe NAME.lite.
-    if path.suffix == ".lite" and path.with_suffix(".tflite").exists():
+    if path.suffix != ".tflite" and path.with_suffix(".tflite").exists():
         return False
     return path.with_suffix(".card").exists()
 

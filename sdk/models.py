@@ -55,6 +55,7 @@ def build(
     classes: int = 0,
     add_classes: int = 0,
     outputs: Sequence[str | int] = (),
+    fit: str = "",
 ) -> Run:
     """Build a trainable .tflite from a Keras model or an ordinary .tflite, with the options of `fleetfed model build`.
 
@@ -106,6 +107,8 @@ def build(
         classes: For a .tflite: the number of classes of a new head.
         add_classes: For a .tflite: the number of classes to append to the head, whose weights are kept.
         outputs: For a .tflite: the outputs or tensors to train up to, by name or number. Defaults to all outputs.
+        fit: How your application gives a picture the input's size: ``stretch``, ``crop`` or ``pad``. Defaults to
+            ``pad`` for a YOLO, to ``crop`` for a FOMO, and otherwise to ``stretch``.
 
     Returns:
         The model with its current weights and an empty history.
@@ -149,6 +152,7 @@ def build(
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
     if batch_size is None:
         del options["batch_size"]
+    del options["fit"]
     # Imported late, since it needs TensorFlow.
     from fleetfed.models import builder
 
@@ -156,7 +160,7 @@ def build(
         builder.build_from_source(str(model), **options)
         if isinstance(model, str | Path)
         else builder.build(model, **options)
-    )
+    ).with_fit(fit)
     _warn(built.notes)
     return with_size_warning(Run(model=built.data, card=built.card))
 

@@ -46,10 +46,8 @@ def _check_device_options(options: argparse.Namespace, invitation: Invitation | 
 
 
 def _check_upgrade(options: argparse.Namespace, invitation: Invitation | None) -> None:
-    if invitation or options.dir or options.set or options.settings or options.data:
-        raise ConfigError(
-            "--upgrade-from changes only the release, so it takes no invitation, --dir, --set, --settings or --data"
-        )
+    if invitation or options.dir or options.settings or options.data:
+        raise ConfigError("--upgrade-from takes no invitation, --dir, --settings or --data. Change settings with --set")
     if not os.path.isfile(options.upgrade_from):
         raise ConfigError(f"--upgrade-from: {options.upgrade_from} is not a file. Pass the old release's bin/fleetfed")
 

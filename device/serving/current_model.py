@@ -84,6 +84,7 @@ class CurrentModel:
         Args:
             x: One example in the model's input shape, or a batch of shape (n, ...). Pass a picture as uint8, and
                 other values like the device's training data. They are converted to the model's float32 or int32.
+                A picture of another size is stretched, cropped or padded as in training, which needs Pillow.
                 For a model with several inputs, pass a dict by name.
             machine: The machine's name, if the device serves several and standardizes their readings.
 
@@ -121,7 +122,7 @@ class CurrentModel:
         Returns:
             A structured array of shape (detections,) with the fields ``label`` (an int32 index into `classes`),
             ``score`` (float32) and ``box`` (float32 of shape (4,)). A box is its center x, center y, width and height,
-            as fractions of the picture.
+            as fractions of the picture that you passed.
 
         Raises:
             ConfigError: `predict` failed, or the model is not an object detector.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fleetfed.shared.data.fitting.frames import Frame, fit_array
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +16,7 @@ from fleetfed.shared.data.fitting.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import detections
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, Pixels, ask_for_range, picture_shape
+from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, Fit, Pixels, ask_for_range, picture_shape
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +82,12 @@ class LoadedModel:
         objects = Objects(**self.about["objects"])
         if min_score is None:
             min_score = objects.threshold
-        outputs = self.predict(picture)
-        if outputs.ndim == 2:
-            return detections.detect(outputs, objects, min_score)
-        return [detections.detect(output, objects, min_score) for output in outputs]
+        fitted, frame = self._fit_picture(picture)
+        outputs = self.predict(fitted)
+        found = [detections.detect(output, objects, min_score) for output in outputs.reshape(-1, *outputs.shape[-2:])]
+        for each in found:
+            each["box"] = frame.to_picture(each["box"])
+        return found[0] if outputs.ndim == 2 else found
 
     def name_classes(self, outputs: Any) -> Any:
         """Return the name of the class for the outputs of one example, or a list of names for a batch.
@@ -124,7 +127,20 @@ class LoadedModel:
     def _inputs(self, x: Any) -> tuple[dict[str, NDArray[Any]], bool]:
         if self.run is None:
             raise ConfigError(f"{self.path} is not a TFLite model. Pass `module` for PyTorch, or load it yourself")
-        return _to_batch(x, self.about["inputs"])
+        return _to_batch(self._fit_picture(x)[0], self.about["inputs"])
+
+    def _fit_picture(self, x: Any) -> tuple[Any, Frame]:
+        """Give uint8 pictures of another size that of the only input, as in training. Return anything else as it is."""
+        spec, *others = self.about["inputs"]
+        shape = tuple(spec["shape"])
+        is_bytes = isinstance(x, np.ndarray) and x.dtype == np.uint8 and x.ndim in (3, 4) and x.size
+        if others or not (is_bytes and "fit" in self.about and len(shape) == 3) or x.shape[-3:] == shape:
+            return x, Frame()
+        picture = picture_shape(shape)
+        if picture is None or x.shape[-3 if picture.channels_first else -1] != picture.channels:
+            return x, Frame()
+        fitted, frame = fit_array(x.reshape(-1, *x.shape[-3:]), picture, Fit(self.about["fit"]))
+        return fitted.reshape(*x.shape[:-3], *shape), frame
 
     def _check_values(self, arrays: dict[str, NDArray[Any]]) -> None:
         channels = self.about["series"]["channels"] if "series" in self.about else ()

@@ -5,6 +5,7 @@ The functions import LiteRT's schema lazily, because that import is slow.
 
 from __future__ import annotations
 
+from fleetfed.models.assembly import pictures
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -66,6 +67,10 @@ class BuiltModel:
         write_atomic(path, self.data)
         write_atomic(path.with_suffix(".card"), self.card.encode())
         return path
+
+    def with_fit(self, fit: str) -> BuiltModel:
+        """Return the model with a card that states how pictures are fitted. Raise as `pictures.with_fit`."""
+        return replace(self, card=replace(self.card, inputs=pictures.with_fit(self.card.inputs, fit)))
 
     def with_notes(self, *notes: str) -> BuiltModel:
         """Return the model with further notes."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
+from fleetfed.shared.errors import ConfigError
 from typing import Final
 
 from fleetfed.shared.model.card import Input, ModelCard
-from fleetfed.shared.model.pixels import ask_for_range, picture_shape
+from fleetfed.shared.model.pixels import Fit, ask_for_range, picture_shape
 
 _COLOR_MODE_BY_CHANNELS: Final = {1: "gray", 3: "RGB", 4: "RGBA"}
 
@@ -29,6 +32,20 @@ def describe_resizing(model_input: Input, card: ModelCard | None = None) -> str:
     assert picture is not None
     order = ", channels first" if picture.channels_first else ""
     size = f"{picture.width} x {picture.height} pixels ({_COLOR_MODE_BY_CHANNELS[picture.channels]}{order}, bilinear"
-    if card and card.objects and card.objects.grid:
-        return f"Picture files are cropped at their center, and resized to {size})."
+    match card.picture_fit if card else model_input.fit:
+        case Fit.CROP:
+            return f"Picture files are cropped at their center, and resized to {size})."
+        case Fit.PAD:
+            return f"Picture files keep their proportions, and are padded with gray to {size})."
     return f"Picture files are stretched to {size}, not cropped)."
+
+
+def with_fit(inputs: Sequence[Input], fit: str) -> tuple[Input, ...]:
+    """State how pictures get the first input's size, unless ``fit`` is empty. Raise `ConfigError` if it is invalid."""
+    if not fit:
+        return tuple(inputs)
+    if fit not in tuple(Fit):
+        raise ConfigError(f"`fit` must be one of {', '.join(Fit)}, not {fit!r}")
+    if picture_shape(inputs[0].shape) is None:
+        raise ConfigError(f"an input of shape {inputs[0].shape} takes no pictures. Omit --fit")
+    return replace(inputs[0], fit=Fit(fit)), *inputs[1:]

@@ -82,16 +82,29 @@ def _load_file(path: Path, compiled: bool) -> Any:
     # Keras documents no set of errors for a file that it cannot read.
     except Exception as error:
         if (version := _keras_version(path)).startswith(("1.", "2.")):
-            raise ConfigError(
-                f"{path} was saved by Keras {version}. Keras 3 can load its weights, but not its architecture. "
-                f"Write a function that creates the same layers, calls model.load_weights({str(path)!r}) and compiles "
-                "the model. Then pass that function as file.py:function"
-            ) from error
+            return _load_older_file(path, version)
         raise ConfigError(
             f"Keras cannot load {path} ({reason_of(error)}). If the model has custom layers, lambdas or losses, write "
             "a function that builds or loads it (see custom_objects and safe_mode in keras.models.load_model). Then "
             "pass that function as file.py:function"
         ) from error
+
+
+def _load_older_file(path: Path, version: str) -> Any:
+    """Load a file of Keras 2 without its training settings, which are often all that Keras 3 cannot read."""
+    import keras
+
+    try:
+        with quiet():
+            model = keras.models.load_model(path, compile=False)
+    except Exception as error:
+        raise ConfigError(
+            f"{path} was saved by Keras {version}, and Keras 3 cannot load its architecture ({reason_of(error)}). "
+            f"Write a function that creates the same layers, calls model.load_weights({str(path)!r}) and compiles "
+            "the model. Then pass that function as file.py:function. Or convert it to a .tflite file with Keras 2"
+        ) from error
+    _log.warning("%s was saved by Keras %s, and is used without its compiled loss and optimizer", path, version)
+    return model
 
 
 def _load_without_loss(path: Path) -> Any:

@@ -1,6 +1,7 @@
 """Describe a network's inputs and outputs for the card, and choose the task of each output.
 
 - A softmax at the end, or integer targets with one axis less than the output: classification.
+- Masks of class numbers, or of 0 and 1 for one logit per pixel: classification of each pixel.
 - A sigmoid at the end: binary classification for a single unit, otherwise multi-label classification.
 - An output with the shape of the only input is an autoencoder if the data has no target for it.
 - Anything else, or non-integer targets: regression.
@@ -157,6 +158,9 @@ def _infer_task(shape: tuple[int, ...], activation: str, y: Any, mirrors_input: 
         if y[:1].size < 2:
             return Task.RECONSTRUCTION
     has_targets = y is not None and y.size > 0
+    # Masks from files do not have the output's size yet.
+    if has_targets and len(shape) == 3 and _are_masks(y, shape[-1]):
+        return Task.CLASSIFICATION
     if has_targets and y.dtype.kind == "f" and np.any(y % 1):
         return Task.REGRESSION
     has_indices = has_targets and shape[-1] > 1 and y[0].size == math.prod(shape[:-1])
@@ -165,3 +169,9 @@ def _infer_task(shape: tuple[int, ...], activation: str, y: Any, mirrors_input: 
     if activation == "LOGISTIC":
         return Task.CLASSIFICATION if shape[-1] == 1 else Task.MULTI_LABEL
     return Task.REGRESSION
+
+
+def _are_masks(y: Any, channels: int) -> bool:
+    if y.ndim < 3 or y.shape[3:] not in ((), (1,)):
+        return False
+    return bool(np.isin(y, (0, 1)).all() if channels == 1 else y.dtype.kind in "biu")

@@ -33,6 +33,7 @@ class ImportOptions:
         add_classes: the number of classes to append to the head. The existing classes keep their weights.
         outputs: the tensors to use as outputs, by name or index; empty for the file's own outputs.
         card: the file's card if it is an inference-only export, else None. Its inputs and class names are reused.
+        fit: a `Fit`; empty to pad for a YOLO, to crop for a FOMO, and otherwise to stretch.
         batch_size: the examples in one training step; 0 for the default.
         name, class_names, objective, y, clip, frozen, input_range, input_unit, columns, sample_rate, start: as for
             `fleetfed.models.builder.build`.
@@ -63,6 +64,7 @@ class ImportOptions:
     columns: Sequence[str] = ()
     sample_rate: int = 0
     start: str = ""
+    fit: str = ""
 
     def __post_init__(self) -> None:
         check_options(self.batch_size or DEFAULT_BATCH_SIZE, self.frozen, self.input_range)

@@ -75,15 +75,15 @@ class Checkpoint:
         call: the `fingerprint` of each part of the call, such as "data". Error messages use these keys.
         rounds: the number of rounds requested. The next call may request more.
         earlier_call: the parts that the same call had when its server optimizer was FedAvg by default.
-        has_cut_examples: whether FleetFed has cut the arrays from a log or from recordings. Releases before 0.5
-            divided those differently, so their checkpoints have another fingerprint of the same files.
+        redivided: the releases that divided the same files differently, so that their checkpoints have another
+            fingerprint of them. An empty string stands for those that stored no version.
     """
 
     path: Path
     call: Mapping[str, bytes]
     rounds: int
     earlier_call: Mapping[str, bytes]
-    has_cut_examples: bool
+    redivided: tuple[str, ...]
 
     def store(self, run: Run, *, finished: bool) -> None:
         """Replace the file atomically, so that a crash leaves the old one intact.
@@ -132,9 +132,9 @@ class Checkpoint:
         is_earlier = not any("server_optimizer" in row for row in stored["history"])
         calls = (self.call, self.earlier_call) if is_earlier else (self.call,)
         changed = [name for name in self.call if all(stored["call"].get(name) != call[name] for call in calls)]
-        if "data" in changed and self.has_cut_examples and "software" not in stored:
+        if "data" in changed and stored.get("software", "") in self.redivided:
             changed.remove("data")
-            warn(f"{self.path} is from a version that divided recordings differently, so its data cannot be compared")
+            warn(f"{self.path} is from a version that divided this data differently, so it cannot be compared")
         has_other_file = FIRST_MODEL_PART in changed
         if has_other_file and is_rebuilt(start, stored["model"], card):
             changed.remove(FIRST_MODEL_PART)

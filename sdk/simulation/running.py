@@ -128,8 +128,11 @@ def _checkpoint_of(simulation: Simulation) -> Checkpoint | None:
         "settings": fingerprint([tables, *other_settings]),
     }
     earlier_call = call | {"settings": fingerprint([{"optimizer": {"name": "fedavg"}} | tables, *other_settings])}
-    has_cut_examples = any(isinstance(source.arrays, PlacedArrays) for source in simulation.sources)
-    return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds, earlier_call, has_cut_examples)
+    places = [source.arrays.places for source in simulation.sources if isinstance(source.arrays, PlacedArrays)]
+    # Releases before 0.5 divided recordings differently, and 0.5 knew neither an export's splits nor its copies.
+    is_export = any(not each["cut"].all() for each in places)
+    redivided = ("", "0.5.0") if is_export else ("",) if places else ()
+    return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds, earlier_call, redivided)
 
 
 def _open_rounds(simulation: Simulation, run: Run, evaluator: Evaluator | None, stack: ExitStack) -> SimulatedRounds:

@@ -40,7 +40,7 @@ class Objects:
         has_objectness: whether a class's score is its probability times an objectness that all classes share, as in
             YOLOv5.
         grid: the rows and columns of a FOMO, whose candidates are cells; empty for other detectors. Touching cells of a
-            class make one detection, only its center counts, and pictures are cropped instead of stretched.
+            class make one detection, and only its center counts.
     """
 
     classes: Annotated[int, Range(1, MAX_CLASSES)]

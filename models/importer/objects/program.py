@@ -164,7 +164,7 @@ def describe_training(family: Family, objects: Objects) -> str:
     if len(objects.trained) == objects.classes:
         others = "The boxes keep their weights."
     if objects.grid:
-        others = "Only their centers count, and pictures are cropped to the proportions of the input."
+        others = "Only their centers count."
     return (
         f"It is an object detector ({family.name}). These classes learn: {names}. Label all their objects. {others} "
         f"Its score is F1 at a confidence of {objects.threshold:g}. If your application uses another, set --threshold."

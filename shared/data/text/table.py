@@ -99,6 +99,7 @@ class TextTable:
         self.names, self.separator = header.names, header.separator
         self.notes = [f"line {line} is above the header and was skipped" for line in header.rows_above[:1]]
         self._first_numbers = header.first_numbers
+        self._ends_empty = header.ends_empty
         self._has_row_names = header.has_row_names
         self.is_truncated = False
         self._words = {name_key(name) for name in self.names if name and not parse_plain([name], ".")}
@@ -252,9 +253,14 @@ class TextTable:
         return [cells[index] for index in self._order]
 
     def _check_no_split_number(self, cells: list[str]) -> None:
-        """Stop if a row's extra empty cell is its last column. A row with 1,250 would be shifted unnoticed."""
-        pairs = map(",".join, itertools.pairwise(cells)) if self.separator == "," else ()
-        if number := next(filter(_SPLIT_NUMBER_PATTERN.fullmatch, pairs), ""):
+        """Reject a row whose extra empty cell is its last column, shifted by a comma in a number."""
+        if self.separator != ",":
+            return
+        if self._ends_empty and parse_plain(cells[-2:-1], "."):
+            self.is_truncated = False
+            raise csv.Error("the row has one value too many, as if a number had a comma but no quotation marks")
+        # This stops the reading, because rows with 1,250 would be shifted unnoticed.
+        if number := next(filter(_SPLIT_NUMBER_PATTERN.fullmatch, map(",".join, itertools.pairwise(cells))), ""):
             problem = f"the row has one value too many, and {number} looks like one number with a comma"
             raise self.error(self.line, f"{problem}. Quote such numbers, or write them without thousands separators")
 

@@ -129,7 +129,7 @@ class Folder:
         return files[0] if len(files) == 1 else None
 
     def _closest(self, name: str, base: Path) -> list[Path]:
-        """Return the files whose path has the longest end in common with a name, which is often from another machine."""
+        """Return the files whose path shares the longest end with a name, which is often from another machine."""
         if file := self._by_path.get(_normal_parts(os.path.join(base, name.replace("\\", "/")))):
             return [file]
         *parents, last = _normal_parts(name) or ("",)
@@ -139,8 +139,8 @@ class Folder:
             return []
 
         def closeness(path: Path) -> tuple[int, bool]:
-            common = os.path.commonprefix([parents[::-1], list(path.parent.parts[::-1])])
-            return len(common), path.is_relative_to(base)
+            are_equal = map(str.__eq__, reversed(parents), reversed(path.parent.parts))
+            return sum(itertools.takewhile(bool, are_equal)), path.is_relative_to(base)
 
         best = max(map(closeness, candidates), default=None)
         return [path for path in candidates if closeness(path) == best]

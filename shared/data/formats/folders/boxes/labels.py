@@ -82,14 +82,24 @@ class Boxes(Labeling):
                 f"{directory} names the classes, but the model does not, so they cannot be matched. Build the model "
                 "with its --label-file. If the labels already have the model's class numbers, remove the list of names",
             )
-        for picture, (path, size, _) in files if targets.objects and len(targets.names) > 1 else ():
-            if size and not (self._names[path.parent] or self._has_named_boxes(picture)):
+        unnamed = [file[0] for picture, file in files if not (self._names[file[0].parent] or self._has_named_boxes(picture))]
+        for path in unnamed if targets.objects and len(targets.names) > 1 else ():
+            if not self._has_models_numbers(path):
                 raise DataError(
                     DataProblem.UNFIT,
                     f"{directory} does not say what the class numbers in {path} mean. Put their names into a "
                     "classes.txt or the export's YAML file, in this directory. If the labels have the model's own "
                     "numbers, copy its label file there as classes.txt",
                 )
+
+    def _has_models_numbers(self, path: Path) -> bool:
+        """Return whether a file has only trained classes, with higher numbers than an export would give them."""
+        trained = self.targets.objects.trained if self.targets.objects else ()
+        # Whoever reads an unusable file reports it.
+        with suppress(ConfigError, OSError):
+            lines = self._read_lines(path, MAX_CLASSES)
+            return all(row[0] in trained and row[0] >= len(trained) for _, row in lines)
+        return True
 
     def _has_named_boxes(self, picture: Entry) -> bool:
         return picture[0] in self._export.listed or bool(self._export.label_files(picture, voc.SUFFIX))
@@ -145,11 +155,14 @@ class Boxes(Labeling):
                 raise DataError(DataProblem.UNFIT, f"{problem}. Remove the file that is outdated")
         return rows
 
+    def _read_lines(self, file: Path, classes: int) -> list[tuple[int, list[float]]]:
+        has_keypoints = any(description.has_keypoints for description in self._export.descriptions.values())
+        return yolo.read_rows(self.folder.directory / file, self.folder.encoding, classes, has_keypoints=has_keypoints)
+
     def _read_yolo(self, picture: Entry, file: Path) -> _Rows:
         path, names, objects = self.folder.directory / file, self._names[file.parent], self.targets.objects
         classes = objects.classes if objects and not names else MAX_CLASSES
-        has_keypoints = any(description.has_keypoints for description in self._export.descriptions.values())
-        lines = yolo.read_rows(path, self.folder.encoding, classes, has_keypoints=has_keypoints)
+        lines = self._read_lines(file, classes)
         if names is None:
             return [row for _, row in lines]
         for number, row in lines:

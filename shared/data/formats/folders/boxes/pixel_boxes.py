@@ -56,7 +56,7 @@ def _parse_box(box: Any, picture: tuple[float, float]) -> tuple[str, list[float]
     ]
     if not all(0 <= center <= 1 for center in fractions[:2]) or max(fractions[2:]) >= 2:
         raise ValueError(
-            f"{described} is not within the picture of {picture[0]:g} x {picture[1]:g}. Use the pictures in the size in "
-            "which they were labeled"
+            f"{described} is not within the picture of {picture[0]:g} x {picture[1]:g}. Use the pictures in the size "
+            "in which they were labeled"
         )
     return box["label"].strip(), fractions
