@@ -45,6 +45,7 @@ class Installation:
         changes: The settings from ``--set`` and ``--data``, which override all others.
 
     Attributes:
+        service: The service. While an upgrade tries new settings, it `is_staged`.
         table: The resulting settings.
 
     Raises:
@@ -91,6 +92,7 @@ class Installation:
             changes=changes,
         )
         self._config = service.validate(self.table)
+        self._is_trial = bool(options.upgrade_from and changes) and self.table != self._settings.current
 
     def _plan_files(self, invitation: Invitation) -> None:
         """Decide whether the invitation installs a new identity, repairs the current one, or is outdated."""
@@ -186,12 +188,20 @@ class Installation:
             service.save_record(record)
         if self._settings.current is None and self._record is not None:
             console.print_lines(f"warning: {service.settings_file} was missing. Check its settings.", file=sys.stderr)
+        if self._is_trial:
+            self.service = replace(service, is_staged=True)
         if self.table != self._settings.current:
-            service.save_settings(self._settings.text_for(self.table))
+            self.service.save_settings(self._settings.text_for(self.table))
         if self._record is not None and record != self._record:
             # Update the record last, because a retry applies only invited settings that differ from the record's.
             service.save_record(record)
         return bool(restored) or record != self._record or self.table != self._settings.current
+
+    def keep_settings(self) -> None:
+        """Make the settings that an upgrade has tried the service's own."""
+        if self.service.is_staged:
+            self.service = replace(self.service, is_staged=False)
+            self.service.save_settings(self._settings.text_for(self.table))
 
     def _write_files(self) -> list[str]:
         """Write a new identity, or repair the current one; return the names of the restored files."""

@@ -10,6 +10,7 @@ from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.report import ServiceOutcomes, report
 from fleetfed.cli.join.unit import render_unit
 from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.system import layout
 
 
 def prepare_host(options: argparse.Namespace, installations: list[Installation], *, is_invited: bool) -> None:
@@ -73,13 +74,18 @@ def rejoin(options: argparse.Namespace, installations: list[Installation]) -> in
     if options.upgrade_from:
         return _upgrade(options, intact, changes, broken)
     outcomes, changed = start(options, intact, changes)
+    for installation in intact:
+        installation.service.delete_staged()
     return report(options, outcomes | broken, changed=changed)
 
 
 def _upgrade(
     options: argparse.Namespace, installations: list[Installation], changes: list[bool], broken: ServiceOutcomes
 ) -> int:
-    """Switch the services to this release. A problem that the old release also has is only reported."""
+    """Switch the services to this release. A problem that the old release also has is only reported.
+
+    The old release is checked with its own settings, and this one with those of ``--set``.
+    """
     only = [f"--only={name}" for name in options.only or ()]
 
     def try_new() -> upgrade.Outcomes:
@@ -101,6 +107,13 @@ def _upgrade(
 
     outcomes = upgrade.upgrade(try_new, start_new, start_old)
     systemd.enable_boot(replace=True)
+    # A package's script saves the settings once its release is the one that boots.
+    for installation in () if layout.is_packaged() else installations:
+        if installation.service.is_staged:
+            installation.keep_settings()
+            if not systemd.is_masked(installation.service):
+                systemd.start(installation.service, installation.table)
+            installation.service.delete_staged()
     intact = {installation.service: outcomes[installation.service.name] for installation in installations}
     report(options, intact | broken)
     return 0

@@ -224,6 +224,16 @@ def test_missing_data_and_an_outage_stop_no_upgrade(host: LoneHost) -> None:
     host.shell("mv /srv/data/away /srv/data/x.csv; systemctl start fleetfed-broker; fleetfed join --only device")
 
 
+def test_an_upgrade_keeps_its_settings_only_if_it_passes(host: LoneHost) -> None:
+    program = make_release(host, "set")
+    assert "not switched" in host.shell(f"! {upgrade(program)} --set device.data.label=absent")
+    assert (running_release(host), "absent" in host.shell(f"cat {SETTINGS}")) == ("venv", False)
+    host.shell(f"{upgrade(program)} --set device.data.encoding=cp850")
+    assert (running_release(host), "cp850" in host.shell(f"cat {SETTINGS}")) == ("set", True)
+    assert host.shell("find /var/lib/fleetfed -name 'next-*'") == ""
+    host.shell(f"sed -i /cp850/d {SETTINGS}; fleetfed join --only device")
+
+
 def test_the_sensor_process_runs_in_the_sandbox_at_a_lower_priority(host: LoneHost) -> None:
     settings = '[device.data.sensors]\nbroker.host = "localhost"\nchannels.flow.topic = "flow"\n'
     host.shell(f"cp {SETTINGS} /root/before.toml; cat > /root/topics.toml", stdin=settings)

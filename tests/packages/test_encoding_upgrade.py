@@ -27,7 +27,7 @@ HUB, BOARD = HOSTS = Host("hub", OWN_NETWORK), Host("board", OWN_NETWORK)
 OLD, NEW = "/packages/fleetfed_0.4.0_all.deb", "/packages/fleetfed_1.0_all.deb"
 RUNTIME = "/packages/fleetfed-runtime_*"
 LOG = "/packages/pump.csv"
-PUMPS = 'model = "detector"\nperiod = 1\nchannels.flow = { unit = "m3/h", range = [0, 300] }\n'
+PUMPS = 'model = "detector"\nperiod = 1\nchannels.flow = { unit = "m³/h", range = [0, 300] }\n'
 
 
 def write_files(directory: Path, scratch: Path) -> None:
@@ -40,8 +40,8 @@ def write_files(directory: Path, scratch: Path) -> None:
     build.build_hub(directory)
     (directory / "pumps.toml").write_text(PUMPS)
     flows = np.random.default_rng(0).normal(100, 1, 2000)
-    rows = (f"{1_780_000_000 + second};{flow:.2f}\n" for second, flow in enumerate(flows))
-    (directory / "pump.csv").write_text("time;flow [m³/h]\n" + "".join(rows), encoding="latin-1")
+    rows = (f"{1_780_000_000 + second};{flow:.2f} m³/h\n" for second, flow in enumerate(flows))
+    (directory / "pump.csv").write_text("time;flow\n" + "".join(rows), encoding="latin-1")
 
 
 @pytest.fixture
@@ -74,14 +74,14 @@ def data_problem() -> str:
 
 def upgrade_step() -> list[str]:
     """Return the changelog's commands for this host."""
-    block = re.search(r"```\n( *sudo fleetfed join --data .*?)```", (ROOT / "CHANGELOG.md").read_text(), re.DOTALL)
+    block = re.search(r"```\n( *sudo FLEETFED_UPGRADE_SET=.*?)```", (ROOT / "CHANGELOG.md").read_text(), re.DOTALL)
     assert block is not None
-    text = block[1].replace("sudo ", "").replace("apt install ./*.deb", f"dpkg -i {NEW}").replace("LOG", LOG)
+    text = block[1].replace("sudo ", "").replace("apt install ./*.deb", f"dpkg -i {NEW}")
     return text.strip().splitlines()
 
 
 @pytest.mark.usefixtures("old_fleet")
-def test_log_with_a_latin1_header_holds_the_upgrade_until_the_documented_step() -> None:
+def test_log_with_latin1_units_holds_the_upgrade_until_the_documented_step() -> None:
     assert data_problem() == ""
     assert "encoding" in BOARD.shell("! fleetfed join --set device.data.encoding=windows-1252 2>&1")
     said = BOARD.shell(f"! dpkg -i {NEW} 2>&1")
@@ -89,7 +89,10 @@ def test_log_with_a_latin1_header_holds_the_upgrade_until_the_documented_step() 
     assert "stays on 0.4.0-" in said
     assert (BOARD.running_version(), data_problem()) == ("0.4.0", "")
 
+    assert "stays on 0.4.0-" in BOARD.shell(f"! FLEETFED_UPGRADE_SET=device.data.decimal=. dpkg -i {NEW} 2>&1")
+    assert (BOARD.running_version(), data_problem()) == ("0.4.0", "")
+
     for command in upgrade_step():
         BOARD.shell(command)
     assert (BOARD.running_version(), data_problem()) == ("1.0", "")
-    assert BOARD.shell("dpkg --audit") == ""
+    assert BOARD.shell("dpkg --audit; find /var/lib/fleetfed -name 'next-*'") == ""

@@ -67,3 +67,20 @@ def test_keras_2_file_is_rejected_and_the_suggested_load_weights_works(name):
     model = keras.Model(series, keras.layers.Dense(1)(keras.layers.Add()([x, x])))
     model.load_weights(path)
     assert float(model(keras.ops.ones((1, 5, 2)))[0, 0]) == pytest.approx(-0.251509, abs=1e-5)
+
+
+@pytest.mark.tensorflow
+@pytest.mark.filterwarnings("ignore")
+def test_keras_2_file_loads_if_only_its_training_settings_are_unreadable(tmp_path):
+    import h5py
+    import keras
+
+    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+    model.compile(optimizer="adam", loss="mse")
+    model.save(path := tmp_path / "steering.h5")
+    with h5py.File(path, "a") as file:
+        file.attrs["keras_version"] = "2.2.4"
+        file.attrs["training_config"] = (
+            '{"loss": "mse", "optimizer_config": {"class_name": "Adam", "config": {"lr": 1}}}'
+        )
+    assert load(str(path)).get_weights()[0].tolist() == model.get_weights()[0].tolist()

@@ -107,12 +107,30 @@ def test_undecodable_bytes_matter_only_where_they_are_used(tmp_path: Path) -> No
     model = card(shape=(2,), columns=("a", "b"), class_names=MODEL.class_names)
     path.write_text("a,b,Prüfer,label\n1,2,Müller,cat\n", encoding="cp1252")
     assert len(load(DataConfig(path=path), model)) == 1
-    with pytest.raises(DataError, match=r"the name 'Pr.fer' .*`encoding`.*windows-1252"):
-        load(DataConfig(path=path, ignore=("Prüfer",)), MODEL)
+    path.write_text("a,°C,label\n1,2,cat\n", encoding="cp1252")
+    data = load(DataConfig(path=path), MODEL)
+    assert (data.columns, "`encoding`" in data.notes[0]) == (("a", "\ufffdC"), True)
+    with pytest.raises(DataError, match=r"the name '.C' .*`encoding`.*windows-1252"):
+        load(DataConfig(path=path), card(shape=(2,), columns=("a", "°C")))
+    path.write_text("Ø,µ,label\n1,2,cat\n", encoding="cp1252")
+    with pytest.raises(DataError, match="`encoding`"):
+        load(DataConfig(path=path), MODEL)
     path.write_text("a,b,label\n" + "1,2,cat\n" * 9 + "1,2,Größe\n", encoding="cp1252")
     with pytest.raises(DataError, match=r"line 11, column 'label': .*`encoding`"):
         load(DataConfig(path=path), model)
     assert load(DataConfig(path=path, encoding="windows-1252"), model).y[-1] == 2
+    assert len(load(DataConfig(path=path), card(shape=(2,), class_names=("cat", "dog", "fox")))) == 9
+
+
+@pytest.mark.parametrize("name", ["latin-1", "latin_1", "cp850", "mac_roman", "utf_8_sig", "utf_16_le", "cp1250"])
+def test_encoding_takes_the_names_that_pandas_takes(tmp_path: Path, name: str) -> None:
+    (tmp_path / "d.csv").write_text("a,b,label\n1,2,Größe\n", encoding=name)
+    assert load(DataConfig(path=tmp_path / "d.csv", encoding=name), MODEL).y.tolist() == [2]
+
+
+def test_label_with_an_underscore_is_not_a_number(tmp_path: Path) -> None:
+    (tmp_path / "d.csv").write_text("a,b,label\n1,2,0_1\n")
+    assert load(DataConfig(path=tmp_path / "d.csv")).names == ("0_1",)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +141,10 @@ def test_byte_order_mark_overrides_the_setting(tmp_path: Path, written: str, set
     assert load(DataConfig(path=tmp_path / "d.csv", encoding=setting), MODEL).y.tolist() == [2]
 
 
-@pytest.mark.parametrize("settings", [{"encoding": "ansi"}, {"decimal": ";"}, {"zones": ("CET",)}])
+@pytest.mark.parametrize(
+    "settings",
+    [{"encoding": "ansi"}, {"encoding": "base64"}, {"encoding": "utf-32"}, {"decimal": ";"}, {"zones": ("CET",)}],
+)
 def test_invalid_setting_is_named(settings: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=f"`{min(settings)}`"):
         DataConfig(**settings)
@@ -146,8 +167,10 @@ def test_distant_whole_number_counts_like_a_near_one(tmp_path: Path, monkeypatch
     monkeypatch.setattr("fleetfed.shared.data.text.lines._BLOCK_BYTES", 200)
     path, filler = tmp_path / "d.csv", "5;2;0\n" * 200
     text = f"a;b;label\n{filler}987;2;0\n{filler}1,019;2;0\n"
-    path.write_text(text)
+    path.write_text(text.replace(";", "\t"))
     assert load(DataConfig(path=path), MODEL).x[-1, 0] == 1019
+    path.write_text(text)
+    assert load(DataConfig(path=path), MODEL).x[-1, 0] == pytest.approx(1.019)
     path.write_text(text.replace(",", "."))
     with pytest.raises(DataError, match=r"'1\.019' .* `decimal`"):
         load(DataConfig(path=path), MODEL)

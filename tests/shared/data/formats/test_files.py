@@ -140,7 +140,7 @@ def test_numbered_columns_in_lexicographic_order_are_rejected(tmp_path: Path) ->
         ),
         ('label,a,b\n1,"2,500",3\n', "line 2, column 'a': '2,500' may have a thousands separator.*`decimal`"),
         ("label;a;b\n1;987;3\n1;1.019;3\n", "line 3, column 'a': '1.019' may have a thousands separator"),
-        ("label,a,b\n1,987,3\n1,988,3\n1,1,019,\n", "line 4: the row has one value too many, as if a number had"),
+        ("label,a,b\n1,987,3\n1,988,3\n1,1,019,\n", "line 4: the row has one value too many, and 1,019 looks like"),
         ("label,a,b\n1,2_0,3\n", "'2_0' is not a number"),
         ("label,a,b\n1,2 kW,3\n", "'2 kW' is not a number"),
         ("label,a,b\nb,c,label\n1,2,0\n", "line 3: a second header above it has other columns"),
@@ -178,13 +178,14 @@ def test_ambiguous_csv_is_rejected_with_its_path(tmp_path: Path, text: str, says
 
 
 @pytest.mark.parametrize("separator", ", ")
-def test_row_names_need_a_place_in_the_header(tmp_path: Path, separator: str) -> None:
+def test_row_names_need_no_place_in_the_header(tmp_path: Path, separator: str) -> None:
     path, text = tmp_path / "d.csv", '"a","b","label"\n"1",2,3,1\n"2",4,5,0\n'
-    path.write_text(text.replace(",", separator))
+    for content, copies in ((text, 1), (f'"",{text}', 1), (text * 2, 2)):
+        path.write_text(content.replace(",", separator))
+        assert load(DataConfig(path=path), CARD).x.tolist() == [[2, 3], [4, 5]] * copies
+    path.write_text((text.replace('"2"', '"1"') + '"3",4,5,0\n').replace(",", separator))
     with pytest.raises(DataError, match=r"4 values|number of values"):
         load(DataConfig(path=path), CARD)
-    path.write_text(f'"",{text}'.replace(",", separator))
-    assert load(DataConfig(path=path), CARD).x.tolist() == [[2, 3], [4, 5]]
 
 
 def test_csv_with_header_resembling_magic_bytes_loads(tmp_path: Path) -> None:

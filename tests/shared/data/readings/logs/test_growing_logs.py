@@ -15,7 +15,7 @@ from fleetfed_testing.pumps import START, model
 
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.formats import cache
-from fleetfed.shared.data.readings.logs import progress, read_log, reader
+from fleetfed.shared.data.readings.logs import layout, progress, read_log, reader
 from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, Cause, Skipped
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorConfig
 from fleetfed.shared.errors import DataError
@@ -128,23 +128,63 @@ def test_corrupt_cache_costs_only_time_and_a_deleted_log_loses_its_entry(tmp_pat
 
 
 def test_doubtful_row_is_counted_until_a_later_one_settles_it(config, caplog) -> None:
-    config.path.write_text(HEADER + lines(0, 300, "2") + lines(300, 1, "1,019"))
+    config.path.write_text((HEADER + lines(0, 300, "2") + lines(300, 1, "1,019")).replace(";", "\t"))
     readings, _, skipped = read(config)
     assert (len(readings["flow"]), skipped) == (300, {("flow", Cause.AMBIGUOUS): 1})
     assert "line 302, channel flow: '1,019'" in caplog.text
-    append(config.path, lines(301, 1, "1,5").encode())
+    append(config.path, lines(301, 1, "1,5").replace(";", "\t").encode())
     readings, _, skipped = read(config)
     assert (readings["flow"][300][1], skipped) == (pytest.approx(1.019), {})
 
 
-def test_mostly_doubtful_log_and_undecodable_name_stop_with_the_setting(config) -> None:
-    config.path.write_text(HEADER + lines(0, 10, "1,019"))
+def test_mostly_doubtful_log_stops_with_the_setting(config) -> None:
+    config.path.write_text(HEADER + lines(0, 10, "1.019"))
     with pytest.raises(DataError, match="`decimal`"):
         read(config)
+
+
+def test_undecodable_heading_stops_nothing_unless_it_equals_another(config, caplog) -> None:
     config.path.write_text("time;flow [m³/h];current;label\n" + lines(0, 10), encoding="latin-1")
-    with pytest.raises(DataError, match=r"`encoding`.*windows-1252"):
+    assert len(read(config)[0]["flow"]) == 10
+    assert "`encoding`" in caplog.text
+    config.path.write_text("time;flow [m³];flow [m²];label\n" + lines(0, 10), encoding="latin-1")
+    with pytest.raises(DataError, match="`encoding`"):
         read(config)
-    assert len(read(replace(config, encoding="windows-1252"))[0]["flow"]) == 10
+
+
+def test_undecodable_label_is_a_fault_or_an_error_but_never_dropped(config) -> None:
+    config.path.write_text(HEADER + f"{START};1;2;normal.\n{START + 1};1;2;Störung\n", encoding="latin-1")
+    assert [stretch.is_normal for stretch in read(config)[1][0]] == [True, False]
+    with pytest.raises(DataError, match=r"the label 'St.rung' .*`encoding`"):
+        read(config, ["normal", "Störung"])
+
+
+def test_time_with_an_underscore_is_a_date(config) -> None:
+    config.path.write_text(HEADER + "20260314_170000;1;2;\n20260314_170001;3;2;\n")
+    assert read(config)[0]["flow"] == [(1_773_507_600, 1), (1_773_507_601, 3)]
+
+
+@pytest.mark.parametrize("plain", [30, 150])
+def test_commas_at_the_end_of_later_rows_cost_nothing(config, plain: int) -> None:
+    rows = (f"{START + n},45,431{',' * (n >= plain)}\n" for n in range(200))
+    config.path.write_text("time,flow,current\n" + "".join(rows))
+    assert len(read(config)[0]["flow"]) == 200
+
+
+@pytest.mark.parametrize("meanwhile", [lines(0, 20), lines(0, 40, "2.5")], ids=["shorter", "other"])
+def test_log_that_is_rewritten_between_two_passes_is_read_again(config, monkeypatch, meanwhile: str) -> None:
+    whole, survey = HEADER + lines(0, 40), layout.Layout.survey
+
+    def interrupted(*arguments: Any) -> None:
+        monkeypatch.setattr(layout.Layout, "survey", survey)
+        survey(*arguments)
+        config.path.write_text(HEADER + meanwhile)
+
+    config.path.write_text(whole)
+    monkeypatch.setattr(layout.Layout, "survey", interrupted)
+    assert read(config) == read_afresh(config)
+    config.path.write_text(whole + lines(40, 1))
+    assert read(config) == read_afresh(config)
 
 
 def test_word_for_a_gap_is_no_label_unless_it_names_a_class(config) -> None:
@@ -161,7 +201,7 @@ def test_json_text_that_is_not_unicode_costs_nothing(config) -> None:
 
 
 @pytest.mark.long_cases
-@pytest.mark.parametrize(("separator", "cell"), [(";", "1,019"), (";", "1.019"), (",", '"1,019"')])
+@pytest.mark.parametrize(("separator", "cell"), [("\t", "1,019"), (";", "1.019"), (",", '"1,019"')])
 def test_earlier_whole_numbers_count_when_a_log_passes_999(config, separator: str, cell: str) -> None:
     config = replace(config, sensors=SensorConfig(channels={"flow": ChannelSource(scale=1 / 128)}))
     config.path.write_text((HEADER + lines(0, 300, "98")).replace(";", separator))

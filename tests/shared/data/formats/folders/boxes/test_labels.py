@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,9 +18,11 @@ from fleetfed.models.importer.examples import read_examples
 from fleetfed.sdk.data import datasets
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.dataset import Dataset, load
+from fleetfed.shared.data.dataset import Dataset, load, split
 from fleetfed.shared.data.fitting.box_rows import main_classes
 from fleetfed.shared.errors import DataError
+from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.pixels import Fit
 
 X, Y = squares(12)
 BOX = "0 .5 .5 .25 .25\n"
@@ -75,7 +78,7 @@ def test_classes_in_another_order_are_matched_by_name(export: Path, file: str, t
 @pytest.mark.parametrize(
     ("file", "text", "message"),
     [
-        ("classes.txt", "cat\ndog\nfox", "not one of the model's classes: 'red'.*Give it the model's name in"),
+        ("classes.txt", "cat\ndog\nfox", "is not one of the model's classes, and the export lacks 'red'"),
         ("data.yaml", "names: [blue]", "list different classes"),
         ("data.yaml", "names: coco.names", "Replace the file by a classes.txt"),
     ],
@@ -101,7 +104,8 @@ def test_named_data_for_a_model_without_names_asks_for_its_label_file(export: Pa
         ("0 .5 .5 .2", "expected 5 numbers"),
         ("red .5 .5 .2 .2", "expected 5 numbers"),
         ("0 .5 .5 .2 .2 .9", "without confidences"),
-        ("0 .7 .7 .1 .1 .9 1", "keypoints or polygons"),
+        ("0 .7 .7 .1 .1 .9 1 2 0", "kpt_shape"),
+        ("0 .5 .5 .2 0_2", "expected 5 numbers"),
         ("0 16 16 8 8", "Divide pixels"),
         ("0 .8 .8 .9 .9", "not its corners"),
         ("0 nan .5 .2 .2", "not within the picture"),
@@ -125,8 +129,6 @@ def test_bad_line_skips_its_picture_and_is_named(export: Path, line: str, messag
         ("images/new.png", "", 12, "skipped 1 pictures without a label file"),
         ("labels/gone.txt", BOX, 12, "ignored 1 label files without a picture"),
         ("images/003.jpg", "", 11, "Rename or remove one"),
-        pytest.param("labels/003.txt", BOX * 65, 11, "at most 64 boxes, found 65", id="crowd"),
-        ("classes.txt", "", 12, "0 is 'red'"),
     ],
 )
 def test_odd_file_in_an_export_is_reported(export: Path, file: str, text: str, examples: int, note: str) -> None:
@@ -163,7 +165,7 @@ def test_device_with_a_cache_notices_each_change_of_labels_and_names(tmp_path: P
     root = write_export(tmp_path / "door", X, 0 * Y, names="../classes.txt")
     data, card = TrainingData(DataConfig(path=root, cache=tmp_path / "cache")), model().card
     assert "boxes      none\npictures   0 with boxes, 12 empty" in data.describe(card)
-    (root / "labels/000.txt").write_text(BOX * 2)
+    (root / "labels/000.txt").write_text(BOX + "0 .2 .2 .1 .1")
     assert "boxes      red: 2\npictures   1 with boxes, 11 empty" in data.describe(card)
     (root / "labels/001.txt").unlink()
     assert "skipped 1 pictures" in data.describe(card)
@@ -210,3 +212,99 @@ def test_only_false_alarms_and_a_list_without_a_trained_class_get_notes(tmp_path
     notes = " ".join(read(tmp_path).notes)
     assert "only on false alarms" in notes
     assert "classes.txt lacks 'blue', which the model trains" in notes
+
+
+def boxes_of(data: Dataset) -> list[list[list[float]]]:
+    return [labeled(target).round(3).astype(float).round(3).tolist() for target in data.y]
+
+
+def one_picture(root: Path, text: str, names: str = "names: [red, green, blue, helmet]") -> Path:
+    write_export(root, X[:1], Y[:1], names="")
+    (root / "labels/000.txt").write_text(text)
+    (root / "data.yaml").write_text(names)
+    return root
+
+
+@pytest.mark.parametrize(
+    ("text", "more"),
+    [
+        ("0 .4 .3 .6 .3 .6 .7 .5 .6", ""),
+        ("0 .5 .5 .2 .4\n0 .5 .5 .2 .4", ""),
+        ("3 .1 .1 .1 .1\n0 .5 .5 .2 .4", ""),
+        ("0 .5 .5 .2 .4 .9 .9", "\nkpt_shape: [1, 2]"),
+    ],
+    ids=["polygon", "repeated", "unknown class", "keypoints"],
+)
+def test_rows_mean_what_they_mean_to_ultralytics(tmp_path: Path, text: str, more: str) -> None:
+    data = read(one_picture(tmp_path, text, f"names: [red, green, blue, helmet]{more}"))
+    assert boxes_of(data) == [[[0, 0.5, 0.5, 0.2, 0.4]]]
+    assert ("ignored 1 boxes of classes that the model lacks: 'helmet'" in data.notes) == text.startswith("3")
+
+
+def test_objects_beyond_a_targets_size_are_covered_and_so_are_no_background(tmp_path: Path) -> None:
+    cells = [(column, row) for column in range(16) for row in range(5)]
+    root = one_picture(tmp_path, "".join(f"0 {(x + 0.5) / 16} {(y + 0.5) / 16} .0625 .0625\n" for x, y in cells))
+    Image.new("RGB", (32, 32), "white").save(root / "images/000.png")
+    data = read(root)
+    assert len(boxes_of(data)[0]) == 64
+    assert int((data.x[0, ..., 0] == 114).sum()) == 16 * 4
+    assert all(data.x[0, int(32 * y), int(32 * x), 0] == 255 for _, x, y, _, _ in boxes_of(data)[0])
+
+
+def test_class_numbers_without_names_are_not_guessed(tmp_path: Path) -> None:
+    root = write_export(tmp_path / "sets/yard", X, Y, names="")
+    with pytest.raises(DataError, match=r"does not say what the class numbers .*classes\.txt"):
+        read(root)
+    (tmp_path / "sets/other.yaml").write_text("path: other\nnames: [red, green, blue]")
+    with pytest.raises(DataError, match="does not say"):
+        read(root)
+    for file, text in (("sets/any.yaml", "path: ../datasets/yard\n"), ("yard.yaml", "")):
+        (tmp_path / file).write_text(f"{text}names: [blue, green, red]")
+        np.testing.assert_array_equal(read(root).y[..., 0], (2 - Y[..., 0]) * (Y[..., 3] > 0))
+        (tmp_path / file).unlink()
+
+
+def test_trained_class_with_a_number_that_no_export_would_give_it_needs_no_names(tmp_path: Path) -> None:
+    root, card = one_picture(tmp_path, "2 .5 .5 .2 .4", ""), model("ssd", "blue").card
+    assert boxes_of(load(DataConfig(path=root), card)) == [[[2, 0.5, 0.5, 0.2, 0.4]]]
+
+
+def test_picture_without_a_label_file_is_a_background_only_as_part_of_an_export(tmp_path: Path) -> None:
+    write_export(tmp_path, X[:4], Y[:4], "train/images", "train/labels")
+    write_export(tmp_path, X[4:6], Y[4:6], "test/images", "test/labels")
+    for name in ("train/labels/000.txt", "train/labels/001.txt", "test/labels/000.txt", "test/labels/001.txt"):
+        (tmp_path / name).unlink()
+    assert len(read(tmp_path)) == 2
+    (tmp_path / "data.yaml").write_text(f"train: ../train/images\ntest: ../test/images\nnames: {list(NAMES)}")
+    assert len(read(tmp_path)) == 4
+    os.utime(tmp_path / "train/images/000.png", (2**32, 2**32))
+    assert len(read(tmp_path)) == 3
+
+
+@pytest.mark.parametrize("splits", ["train: /content/x/images/a\nval: [images/b]", "train: a.txt\nval: b.txt"])
+def test_yaml_file_decides_what_is_held_out(tmp_path: Path, splits: str) -> None:
+    for name, part in (("a", slice(9)), ("b", slice(9, None))):
+        write_export(tmp_path, X[part], Y[part], f"images/{name}", f"labels/{name}", "")
+        (tmp_path / f"{name}.txt").write_text("\n".join(f"data/images/{name}/{n:03}.png" for n in range(len(X[part]))))
+    (tmp_path / "data.yaml").write_text(f"{splits}\nnames: {list(NAMES)}")
+    training, held_out = split(read(tmp_path), holdout=0.2, seed=0)
+    assert (training.x.tolist(), held_out.x.tolist()) == (X[:9].tolist(), X[9:].tolist())
+
+
+@pytest.mark.parametrize(
+    ("fit", "box", "rows"),
+    [
+        (Fit.PAD, [0.5, 0.375, 0.25, 0.25], (8, 16)),
+        (Fit.CROP, [0.5, 0.25, 0.5, 0.5], (0, 16)),
+        (None, [0.5, 0.25, 0.25, 0.5], (0, 16)),
+    ],
+)
+def test_box_follows_its_object_however_the_picture_is_fitted(tmp_path: Path, fit: Fit, box: Any, rows: Any) -> None:
+    root, card = one_picture(tmp_path, "0 .5 .25 .25 .5"), model().card
+    picture = np.zeros((64, 128, 3), np.uint8)
+    picture[:32, 48:80] = 255
+    Image.fromarray(picture).save(root / "images/000.png")
+    data = load(DataConfig(path=root), replace(card, inputs=(replace(card.inputs[0], fit=fit),)))
+    assert boxes_of(data) == [[[0, *box]]]
+    assert np.flatnonzero(data.x[0, :, 16, 0] > 127).tolist() == list(range(*rows))
+    assert (data.x[0, :8] == 114).all() == (fit is Fit.PAD)

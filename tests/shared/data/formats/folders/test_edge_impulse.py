@@ -12,8 +12,8 @@ from PIL import ExifTags, Image
 
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.dataset import load
-from fleetfed.shared.data.formats.folders.boxes.layout import is_export
+from fleetfed.shared.data.dataset import load, split
+from fleetfed.shared.data.formats.registry import is_single_source
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.detections import labeled
 
@@ -43,28 +43,28 @@ def edit(path, change):
 def test_each_list_gives_all_boxes_and_the_false_alarms(tmp_path, files, family) -> None:
     data = read(write_impulse_export(tmp_path, X, Y, files), family)
     assert pairs(data.x, data.y) == pairs(X, Y)
-    assert is_export(tmp_path)
+    assert is_single_source(tmp_path)
 
 
 @pytest.mark.parametrize("in_lines", [False, True])
 def test_whole_export_with_two_splits_is_one_source(tmp_path, in_lines) -> None:
     files = []
-    for split, part in (("training", slice(8)), ("testing", slice(8, None))):
-        write_impulse_export(tmp_path / split, X[part], Y[part], (INFO,))
-        listed = json.loads((tmp_path / split / INFO).read_text())["files"]
-        files += [entry | {"path": f"{split}\\{entry['path']}"} for entry in listed]
-    assert is_export(tmp_path)
+    for name, part in (("training", slice(8)), ("testing", slice(8, None))):
+        write_impulse_export(tmp_path / name, X[part], Y[part], (INFO,))
+        listed = json.loads((tmp_path / name / INFO).read_text())["files"]
+        files += [entry | {"path": f"{name}\\{entry['path']}"} for entry in listed]
+    assert is_single_source(tmp_path)
     (tmp_path / "testing" / INFO).unlink()
     lines = ['{"__ndjson":true,"version":1}', *(json.dumps({"__key": "files", "__item": entry}) for entry in files)]
     (tmp_path / INFO).write_text("\n".join(lines) if in_lines else json.dumps({"version": 1, "files": files}))
     data = read(tmp_path)
     assert pairs(data.x, data.y) == pairs(X, Y)
-    assert any("'testing', 'training' are read as one set" in note for note in data.notes)
+    _, held_out = split(data, holdout=0.2, seed=0)
+    assert pairs(held_out.x, held_out.y) == pairs(X[8:], Y[8:])
 
 
-def test_classifiers_export_is_not_taken_for_boxes(tmp_path) -> None:
+def test_list_without_any_box_gives_false_alarms(tmp_path) -> None:
     write_impulse_export(tmp_path, X, 0 * Y, (INFO,))
-    assert not is_export(tmp_path)
     assert len(read(tmp_path)) == len(X)
 
 

@@ -1,0 +1,152 @@
+"""The splits, copies and classes of a classifier's exports."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fleetfed.models import zoo
+from fleetfed.sdk.data import datasets
+from fleetfed.sdk.data.additions import Additions
+from fleetfed.shared.data import sources
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import declared_part, load, split
+from fleetfed.shared.data.splitting.places import PLACE_DTYPE, PLACES_ARRAY_NAME
+from tests.shared.data.examples import card, write_image
+from tests.shared.data.formats.folders.test_media import write_wav
+
+NAMES = ("bolt", "nut")
+CARD = card(classes=2, class_names=NAMES)
+
+
+def write(root, pattern, numbers, **fields):
+    """Each picture's pixels are its number, and its class is that number's parity."""
+    for number in numbers:
+        path = root / pattern.format(label=NAMES[number % 2], number=number, **fields)
+        write_image(path, np.full((2, 2), number, np.uint8))
+
+
+def numbers(data):
+    found = data.x[:, 0, 0, 0]
+    assert (found % 2).tolist() == data.y.tolist()
+    return sorted(found.tolist())
+
+
+def sides(path, holdout=0.2, **settings):
+    return [numbers(side) for side in split(load(DataConfig(path=path, **settings), CARD), holdout=holdout, seed=0)]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "splits"),
+    [
+        ("{split}/{label}/{number}.png", ("train", "val", "test")),
+        ("{split}/{label}/{number}.png", ("Training_Set", "Validation_Set", "Test_Set")),
+        ("data/{split}/{label}/{number}.png", ("train", "valid", "test")),
+        ("{label}/{split}/{number}.png", ("train", "val", "test")),
+        ("{split}/{label}.{number}.png", ("training", "testing", "testing")),
+        ("{split}/{label}.class/{number}.png", ("train", "test", "test")),
+    ],
+)
+def test_training_split_trains_and_the_others_are_held_out(tmp_path, pattern, splits):
+    for name, part in zip(splits, (range(8), range(8, 10), range(10, 12)), strict=True):
+        write(tmp_path, pattern, part, split=name)
+    assert sides(tmp_path) == [list(range(8)), list(range(8, 12))]
+    assert sides(tmp_path, holdout=0) == [list(range(8)), []]
+    assert numbers(declared_part(load(DataConfig(path=tmp_path), CARD), held_out=True)) == list(range(8, 12))
+
+
+def test_train_alone_is_a_class_and_pictures_beside_splits_are_counted(tmp_path):
+    for name in ("train", "car"):
+        write(tmp_path / "vehicles" / name, "{number}.png", range(2))
+    assert set(load(DataConfig(path=tmp_path / "vehicles")).names) == {"train", "car"}
+    for name, part in (("train", range(4)), ("test", range(4, 6)), ("figures", range(6, 8))):
+        write(tmp_path / "parts" / name, "{label}/{number}.png", part)
+    assert sides(tmp_path / "parts") == [[0, 1, 2, 3], [4, 5]]
+    assert "ignored 2 files that are in no split" in load(DataConfig(path=tmp_path / "parts"), CARD).notes[0]
+
+
+def test_each_side_keeps_its_share_of_the_memory(tmp_path):
+    write(tmp_path, "val/{label}/{number}.png", range(10))
+    write(tmp_path, "train/{label}/{number}.png", range(10, 50))
+    assert list(map(len, sides(tmp_path, max_examples=24))) == [20, 4]
+
+
+def test_clips_keep_the_split_of_their_recording(tmp_path):
+    for number, name in enumerate(("train/bolt", "train/nut", "test/bolt", "test/nut")):
+        write_wav(tmp_path / name / "0.wav", np.full(40, (number + 1) / 8))
+    data = load(DataConfig(path=tmp_path), card(classes=2, class_names=NAMES, shape=(10,)))
+    training, held_out = split(data, holdout=0.2, seed=0)
+    assert (len(training), len(held_out)) == (8, 8)
+    assert training.x.max() < held_out.x.min()
+
+
+def test_simulation_validates_on_the_held_out_splits_also_after_additions(tmp_path):
+    write(tmp_path, "train/{label}/{number}.png", range(40))
+    write(tmp_path, "val/{label}/{number}.png", range(40, 44))
+    parts = datasets.load(str(tmp_path), datasets.PartitionConfig(devices=2, scheme="iid"), CARD)
+    assert numbers(parts.validation) == list(range(40, 44))
+    write(tmp_path, "train/{label}/{number}.png", range(50, 70))
+    write(tmp_path, "val/{label}/{number}.png", [44])
+    additions = Additions(parts.validation, np.random.default_rng(0))
+    devices = additions.divide(datasets.read_whole(tmp_path, CARD, DataConfig(), []), parts.devices)
+    assert (numbers(additions.validation(has_all_sources=True)), sum(map(len, devices))) == (list(range(40, 45)), 60)
+
+
+def test_places_from_before_splits_still_load(tmp_path):
+    places = np.ones(4, PLACE_DTYPE.descr[:-1])
+    np.savez(tmp_path / "d.npz", x=np.zeros((4, 2, 2)), y=np.zeros(4), **{PLACES_ARRAY_NAME: places})
+    assert load(DataConfig(path=tmp_path / "d.npz"), CARD).places.tolist() == [(1, 1, 1, 1, True, False)] * 4
+
+
+def write_copies(root, parts, copies=3, name="{number}"):
+    for copy in range(copies):
+        write(root, f"{{label}}/{name}_jpg.rf.{{number:016x}}{copy:016x}.png", parts)
+
+
+def test_copies_of_a_picture_count_as_one_example(tmp_path):
+    write_copies(tmp_path, range(20))
+    training, held_out = sides(tmp_path)
+    assert sorted(training + held_out) == list(range(20))
+    assert len(sources.read_fingerprints(DataConfig(), tmp_path)) == 20
+
+
+def test_picture_with_a_copy_in_training_is_not_held_out(tmp_path):
+    write_copies(tmp_path / "train", range(6), 2)
+    write_copies(tmp_path / "valid", range(5, 8), 1)
+    training, held_out = sides(tmp_path)
+    assert (sorted(set(training)), held_out) == (list(range(6)), [6, 7])
+
+
+def test_uploads_that_share_a_name_all_stay_on_one_side(tmp_path):
+    (tmp_path / "README.roboflow.txt").write_text("No image augmentation techniques were applied.")
+    for start in range(0, 40, 4):
+        write_copies(tmp_path, range(start, start + 4), 1, f"frame{start}")
+    training, held_out = sides(tmp_path)
+    assert sorted(training + held_out) == list(range(40))
+    assert held_out
+    assert all(number ^ 2 in held_out for number in held_out)
+
+
+def test_edge_impulses_list_gives_the_classes_and_the_splits(tmp_path):
+    write(tmp_path, "{number}.png", range(7))
+    files = [
+        {
+            "path": f"{n}.png",
+            "category": "testing" if n > 3 else "training",
+            "label": {"type": "label", "label": NAMES[n % 2]},
+        }
+        for n in range(6)
+    ]
+    files.append({"path": "6.png", "category": "training", "label": {"type": "unlabeled"}})
+    (tmp_path / "info.labels").write_text(json.dumps({"version": 1, "files": files}))
+    assert sides(tmp_path) == [[0, 1, 2, 3], [4, 5]]
+    assert "skipped 1 files without a class" in load(DataConfig(path=tmp_path), CARD).notes[0]
+
+
+def test_untrained_model_is_named_after_the_classes_and_not_the_splits(tmp_path):
+    for name in ("train", "val"):
+        write(tmp_path, name + "/{label}/{number}.png", range(2))
+    model = zoo.load("digits", 1)
+    two = replace(model.card, outputs=(replace(model.card.output, shape=(2,), classes=2),))
+    assert datasets.complete_card(model.data, two, str(tmp_path), None).class_names == NAMES
