@@ -31,7 +31,7 @@ class Header(NamedTuple):
         is_comment: whether it begins with ``#``, as NumPy's header does.
         fits: whether most lines below it have as many cells.
         has_row_names: whether the line omits the first name, as R's `write.table` does. ``names`` has an empty one.
-        ends_empty: whether the rows below it that have as many cells all leave the last one empty.
+        ends_empty: whether most rows below it leave its last column empty.
         rows_above: the numbers of earlier lines that look like its rows.
         first_numbers: the number of the first line that is a row of numbers, or 0 if none is near the header.
     """
@@ -153,7 +153,7 @@ def _candidates(sample: list[tuple[int, str]]) -> Iterator[Header]:
         # Split at spaces, a title can look like the header of rows that contain a date and a time.
         is_title = separator == " " and any(mark in sample[-1][1] for mark in ",;\t")
         fits = 2 * fitting > len(below) and 2 * sum(map(bool, names)) >= len(names) > 1 and not is_title
-        ends_empty = {ends for size, ends in below if size == len(names)} == {True}
+        ends_empty = 2 * below.count((len(names), True)) > len(below)
         header = Header(number, names, separator, text[0] == "#", fits, has_row_names, ends_empty)
         yield header
         tried += not header.is_comment

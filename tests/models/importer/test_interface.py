@@ -3,6 +3,7 @@ import pytest
 from fleetfed_testing.deployed import imported, perceptron
 
 from fleetfed.models.export.graph import Operator
+from fleetfed.models.importer.interface import _infer_task
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
 
@@ -49,3 +50,16 @@ def test_reconstruction_of_another_shape_is_rejected() -> None:
 )
 def test_every_inferred_task_is_named_in_a_note(units, ending, y, task) -> None:
     assert any(task in note for note in imported(perceptron(5, units, ending=ending), y=y).notes)
+
+
+@pytest.mark.parametrize(
+    ("shape", "y", "task"),
+    [
+        ((4, 4, 1), np.eye(8, dtype=np.uint8)[None], Task.CLASSIFICATION),
+        ((4, 4, 1), np.eye(4)[None, ..., None], Task.CLASSIFICATION),
+        ((4, 4, 3), 2 * np.eye(8, dtype=np.uint8)[None], Task.CLASSIFICATION),
+        ((4, 4, 1), 7 * np.eye(4, dtype=np.uint8)[None], Task.REGRESSION),
+    ],
+)
+def test_masks_of_any_size_make_a_segmentation(shape, y, task) -> None:
+    assert _infer_task(shape, "", y, mirrors_input=False) is task

@@ -76,7 +76,7 @@ def _read(folder: Folder, source: Path) -> Iterator[Sample]:
     text = read_description(path, folder.encoding)
     try:
         for entry in _entries(text, path.name.lower()):
-            file = folder.locate(entry["path"], source.parent)
+            file = folder.at(entry["path"], source.parent)
             if file and (split := split_named(entry.get("category") or "")):
                 folder.declare([file], split)
             label = entry.get("label") or {}

@@ -123,6 +123,10 @@ class Folder:
             lines = itertools.islice(number_lines(blocks), 2 * len(self.media))
             return [file for _, line in lines for file in self._closest(line.strip(), path.parent)]
 
+    def at(self, name: str, base: Path) -> Path | None:
+        """Return the file at a path that is relative to the directory ``base``, if there is one."""
+        return self._by_path.get(_normal_parts(os.path.join(base, name.replace("\\", "/"))))
+
     def locate(self, name: str, base: Path) -> Path | None:
         """Return the only file that a description in the directory ``base`` can mean by a name or a path."""
         files = self._closest(name, base)
@@ -130,13 +134,17 @@ class Folder:
 
     def _closest(self, name: str, base: Path) -> list[Path]:
         """Return the files whose path shares the longest end with a name, which is often from another machine."""
-        if file := self._by_path.get(_normal_parts(os.path.join(base, name.replace("\\", "/")))):
+        if file := self.at(name, base):
             return [file]
         *parents, last = _normal_parts(name) or ("",)
         stem, suffix = os.path.splitext(last)
         candidates = self._by_stem.get(last) or [path for path in self._by_stem.get(stem, ()) if path.suffix == suffix]
         if len(candidates) > _MAX_NAMESAKES:
             return []
+        # A missing picture must not lend its labels to a namesake in another split.
+        if named := set(filter(None, map(split_named, (*base.parts, *parents)))):
+            directories = {path: self.split_directory(path) for path in candidates}
+            candidates = [path for path, each in directories.items() if each is None or self.splits[each] in named]
 
         def closeness(path: Path) -> tuple[int, bool]:
             are_equal = map(str.__eq__, reversed(parents), reversed(path.parent.parts))

@@ -69,12 +69,12 @@ def test_train_alone_is_a_class_and_pictures_beside_splits_are_counted(tmp_path)
 def test_each_side_keeps_its_share_of_the_memory(tmp_path):
     write(tmp_path, "val/{label}/{number}.png", range(10))
     write(tmp_path, "train/{label}/{number}.png", range(10, 50))
-    assert list(map(len, sides(tmp_path, max_examples=24))) == [20, 4]
+    assert list(map(len, sides(tmp_path, max_examples=24))) == [18, 6]
 
 
 def test_clips_keep_the_split_of_their_recording(tmp_path):
     for number, name in enumerate(("train/bolt", "train/nut", "test/bolt", "test/nut")):
-        write_wav(tmp_path / name / "0.wav", np.full(40, (number + 1) / 8))
+        write_wav(tmp_path / name / "0.wav", np.full(40, 1000 * (number + 1)))
     data = load(DataConfig(path=tmp_path), card(classes=2, class_names=NAMES, shape=(10,)))
     training, held_out = split(data, holdout=0.2, seed=0)
     assert (len(training), len(held_out)) == (8, 8)

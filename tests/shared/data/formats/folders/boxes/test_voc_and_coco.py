@@ -115,3 +115,10 @@ def test_torn_coco_file_is_rejected_by_name(tmp_path):
     file.write_text(file.read_text()[:-9])
     with pytest.raises(DataError, match=r"result\.json is not in COCO's format"):
         read(tmp_path)
+
+
+def test_missing_picture_lends_no_boxes_to_its_namesake_in_another_split(tmp_path):
+    write_coco(tmp_path / "train/_annotations.coco.json", tmp_path / "train", range(2))
+    write_coco(tmp_path / "valid/_annotations.coco.json", tmp_path / "valid", range(2, 4))
+    (tmp_path / "valid/1.png").unlink()
+    np.testing.assert_allclose(read(tmp_path).y, Y[:3], atol=1e-6)
