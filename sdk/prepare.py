@@ -118,7 +118,8 @@ def prepare_run(
         _check_learns(run.card)
         # All tables are read in the order of the first one.
         card = dataset.complete_inputs(run.card, sources[0].config, arrays=sources[0].arrays)
-        return replace(run, card=name_classes(run.model, card, (source.config for source in sources)))
+        paths = (source.config.path for source in sources)
+        return replace(run, card=name_classes(run.model, card, paths, sources[0].config))
 
     def rebuild(statistics: Statistics) -> BuiltModel:
         if is_name:

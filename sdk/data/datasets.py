@@ -164,8 +164,7 @@ def complete_card(file: bytes, card: ModelCard, source: str, data_config: DataCo
     Raises:
         ConfigError: as `sources.name_classes` and `dataset.complete_inputs`.
     """
-    configs = (replace(data_config or DataConfig(), path=path) for path in paths_of(source).values())
-    named_card = sources.name_classes(file, card, configs)
+    named_card = sources.name_classes(file, card, paths_of(source).values(), data_config)
     return dataset.complete_inputs(named_card, first_source(source, data_config))
 
 

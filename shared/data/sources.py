@@ -84,8 +84,10 @@ def with_sample_rate(card: ModelCard, config: DataConfig) -> ModelCard:
     return card
 
 
-def name_classes(file: bytes, card: ModelCard, configs: Iterable[DataConfig]) -> ModelCard:
-    """Name an untrained classifier's classes after the sources' subdirectories, in alphabetical order as Keras does.
+def name_classes(
+    file: bytes, card: ModelCard, paths: Iterable[Path | None], reading: DataConfig | None = None
+) -> ModelCard:
+    """Name an untrained classifier's classes after those of its directories, in alphabetical order as Keras does.
 
     The card is unchanged if it has names, or if the subdirectories are numbered or do not match the number of classes.
 
@@ -95,12 +97,12 @@ def name_classes(file: bytes, card: ModelCard, configs: Iterable[DataConfig]) ->
     if card.task is not Task.CLASSIFICATION or card.class_names:
         return card
     found: set[str] = set()
-    for config in configs:
+    config = reading or DataConfig()
+    for path in filter(None, paths):
         # Whoever reads the examples reports the error.
         with suppress(OSError, ConfigError):
-            reader = config.path and config.path.is_dir() and registry.find(config.path, config, Targets(card))
-            if config.path and isinstance(reader, FolderFormat):
-                found |= reader.class_names(config, config.path)
+            if path.is_dir() and isinstance(reader := registry.find(path, config, Targets(card)), FolderFormat):
+                found |= reader.class_names(config, path)
     names = sorted(distinct_names(sorted(found, key=str.swapcase)))
     if not names or any(name.isdecimal() or len(name) > 100 for name in names):
         return card

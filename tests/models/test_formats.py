@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from fleetfed_testing.deployed import perceptron
+from fleetfed_testing.object_detectors import original
 
 from fleetfed.cli.app import run
 from fleetfed.models.loader import SourceKind, source_kind
@@ -33,5 +33,5 @@ def test_command_names_the_converter_for_a_file_of_another_framework(
 
 @pytest.mark.parametrize("name", ["model", "model.bin", "model.TFLITE", "model.h5", "model.pt"])
 def test_tflite_file_is_recognized_by_its_bytes(tmp_path, name):
-    (tmp_path / name).write_bytes(perceptron(5, 3))
+    (tmp_path / name).write_bytes(original("ssd"))
     assert source_kind(tmp_path / name) is SourceKind.ORDINARY_TFLITE
