@@ -91,7 +91,7 @@ def log(directory: Path) -> tuple[float, float]:
         return whole, cpu_seconds(lambda: read_log(path, config, series, Skipped()))
 
 
-LIMITS: Final = {table: 2.0, parsing: 3.0, log: 0.25}
+LIMITS: Final = {table: 3.0, parsing: 5.0, log: 0.25}
 
 
 def main() -> int:

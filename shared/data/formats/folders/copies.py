@@ -13,13 +13,12 @@ from typing import Final
 
 from fleetfed.shared.data.formats.folders.folder import Folder
 from fleetfed.shared.data.formats.listing import Entry
-from fleetfed.shared.data.intake import most_frequent
 from fleetfed.shared.data.splitting.split_names import Split
 from fleetfed.shared.data.text.lines import read_start
 
 _COPY_PATTERN: Final = re.compile(r"(.+?)\.rf\.[0-9A-Za-z]{16,}\b")
-_VERSIONS_PATTERN: Final = re.compile(r"create ([1-9]\d?) versions of each source image")
 _README_NAME: Final = "README.roboflow.txt"
+_NO_AUGMENTATION_TEXT: Final = "No image augmentation techniques were applied"
 _README_CHARACTERS: Final = 1 << 14
 _MAX_COPIES: Final = 50
 """More files with one name are unrelated uploads, such as ``image.jpg``."""
@@ -35,36 +34,29 @@ def choose_copies(
 ) -> tuple[dict[Entry, Hashable], set[Entry]]:
     """Return the group of each file that shares its name with others, and those of them that are not used.
 
-    One file stays for each picture. Unrelated uploads may share a name, so a group with more files than the export made
-    of one picture keeps several. They stay on one side: a group with a file in the training split trains.
+    One file of each group stays. If the export says that it has made no copies, the files may be unrelated uploads, so
+    all stay. Either way, a group is on one side: it trains if any of its files does.
     """
     by_name = defaultdict(list)
     for entry in entries:
         if match := _COPY_PATTERN.match(entry[0].name):
             by_name[class_of(entry), match[1]].append(entry)
-    training = {
-        key: group
-        for key, group in by_name.items()
-        if len(group) <= _MAX_COPIES and any(folder.split_of(path) in (None, Split.TRAINING) for path, _, _ in group)
-    }
-    versions = (_stated_versions(folder) or most_frequent(map(len, training.values()), 1)) if by_name else 1
-    groups: dict[Entry, Hashable] = {}
-    unused: set[Entry] = set()
-    for key, group in by_name.items():
-        if 1 < len(group) <= _MAX_COPIES:
-            groups |= dict.fromkeys(group, key)
-            unused.update(sorted(group)[max(round(len(group) / versions), 1) :])
-            if key in training:
-                folder.declare((path for path, _, _ in group), Split.TRAINING)
-    return groups, unused
+    groups = {key: group for key, group in by_name.items() if 1 < len(group) <= _MAX_COPIES}
+    if not groups:
+        return {}, set()
+    held_out = {entry for group in by_name.values() for entry in group if folder.is_held_out(entry[0])}
+    moved = {entry for group in groups.values() if not held_out.issuperset(group) for entry in group}
+    # If most of the held-out splits have trained, their rest is too small, so the usual draw replaces them.
+    is_void = 2 * len(held_out & moved) > len(held_out)
+    folder.declare((path for path, _, _ in (moved | held_out if is_void else moved)), Split.TRAINING)
+    unused = set() if _is_unaugmented(folder) else {entry for group in groups.values() for entry in sorted(group)[1:]}
+    return {entry: key for key, group in groups.items() for entry in group}, unused
 
 
-def _stated_versions(folder: Folder) -> int:
-    """Return how many files the export made of each picture; 0 if it does not say."""
+def _is_unaugmented(folder: Folder) -> bool:
     paths = [folder.directory / path for path, _, _ in folder.others if path.name == _README_NAME]
     for path in (*paths, folder.directory.resolve().parent / _README_NAME):
         with suppress(OSError):
             if path.is_file():
-                match = _VERSIONS_PATTERN.search(read_start(path, folder.encoding, _README_CHARACTERS))
-                return int(match[1]) if match else 1
-    return 0
+                return _NO_AUGMENTATION_TEXT in read_start(path, folder.encoding, _README_CHARACTERS)
+    return False

@@ -19,7 +19,9 @@ from fleetfed.shared.data.text.lines import number_lines, read_blocks
 IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
 AUDIO_SUFFIXES: Final = (".wav", ".flac", ".ogg")
 PICTURE_DIRECTORIES: Final = frozenset({"images", "image", "imgs", "jpegimages"})
-LABEL_DIRECTORIES: Final = frozenset({"labels", "annotations", "masks", "mask", "segmentationclass"})
+LABEL_DIRECTORIES: Final = frozenset(
+    {"labels", "annotations", "annotation", "annots", "xml", "xmls", "masks", "mask", "segmentationclass"}
+)
 """Exports keep pictures and their labels in directories with these names, and pair them by the rest of the path."""
 _MAX_NAMESAKES: Final = 1000
 """A name that more files share is found only by its exact path."""
@@ -38,7 +40,8 @@ def is_picture(path: Path) -> bool:
 def is_metadata(path: Path) -> bool:
     """Return whether a file is one that exports have beside their data, so that no note needs to name it."""
     is_text = path.name.upper().startswith(("README", "LICENSE"))
-    return is_text or path.suffix in (".data", ".cache") or (path.suffix == ".txt" and bool(split_named(path.stem)))
+    lists_split = path.suffix == ".txt" and (split_named(path.stem) or "ImageSets" in path.parts)
+    return is_text or bool(lists_split) or path.suffix in (".data", ".cache")
 
 
 def has_media(directory: Path) -> bool:
@@ -116,6 +119,10 @@ class Folder:
         """Return a file's split, if it has one."""
         directory = self.split_directory(path)
         return self._declared.get(path) or (None if directory is None else self.splits[directory])
+
+    def is_held_out(self, path: Path) -> bool:
+        """Return whether a file is in a split that does not train."""
+        return self.split_of(path) not in (None, Split.TRAINING)
 
     def listed_in(self, path: Path) -> list[Path]:
         """Return the media that a text file names, one on each line."""

@@ -30,7 +30,6 @@ from fleetfed.shared.data.formats.named_arrays import usable_batches
 from fleetfed.shared.data.intake import Intake, most_frequent
 from fleetfed.shared.data.splitting import places
 from fleetfed.shared.data.splitting.fingerprints import Fingerprints, of_records
-from fleetfed.shared.data.splitting.split_names import Split
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system import progress
@@ -105,7 +104,7 @@ class _Reader:
         self._group_sizes = Counter(map(self._groups.get, self._entries))
         if unused:
             intake.notes.append(f"left out {len(unused)} augmented copies of other pictures, such as {min(unused)[0]}")
-        self._held_out = {entry for entry in self._entries if folder.split_of(entry[0]) not in (None, Split.TRAINING)}
+        self._held_out = {entry for entry in self._entries if folder.is_held_out(entry[0])}
         if len(self._held_out) == len(self._entries):
             self._held_out.clear()
         self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")

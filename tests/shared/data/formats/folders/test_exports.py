@@ -114,8 +114,14 @@ def test_copies_of_a_picture_count_as_one_example(tmp_path):
 def test_picture_with_a_copy_in_training_is_not_held_out(tmp_path):
     write_copies(tmp_path / "train", range(6), 2)
     write_copies(tmp_path / "valid", range(5, 8), 1)
+    assert sides(tmp_path) == [list(range(6)), [6, 7]]
+
+
+def test_held_out_split_that_has_mostly_trained_is_drawn_again(tmp_path):
+    write_copies(tmp_path / "train", range(40), 2)
+    write_copies(tmp_path / "valid", range(30, 41), 1)
     training, held_out = sides(tmp_path)
-    assert (sorted(set(training)), held_out) == (list(range(6)), [6, 7])
+    assert (sorted(training + held_out), len(held_out) > 3) == (list(range(41)), True)
 
 
 def test_uploads_that_share_a_name_all_stay_on_one_side(tmp_path):
