@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fleetfed.shared.data.fitting.frames import Frame, fit_array
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.shared.data.fitting.frames import Frame, fit_array
 from fleetfed.shared.data.fitting.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import detections

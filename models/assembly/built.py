@@ -5,7 +5,6 @@ The functions import LiteRT's schema lazily, because that import is slow.
 
 from __future__ import annotations
 
-from fleetfed.models.assembly import pictures
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -16,6 +15,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.models.assembly import pictures
 from fleetfed.models.assembly.samples import as_examples, distance
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of

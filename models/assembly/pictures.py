@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from fleetfed.shared.errors import ConfigError
 from typing import Final
 
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, ModelCard
 from fleetfed.shared.model.pixels import Fit, ask_for_range, picture_shape
 

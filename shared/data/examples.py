@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME
-from fleetfed.shared.system.files import private_opener
 from collections.abc import Callable
 from dataclasses import dataclass
 from operator import itemgetter
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME
 from fleetfed.shared.data.splitting.fingerprints import Fingerprints
 from fleetfed.shared.data.splitting.places import PLACES_ARRAY_NAME, attach
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, join
+from fleetfed.shared.system.files import private_opener
 
 
 @dataclass(frozen=True, slots=True, eq=False)

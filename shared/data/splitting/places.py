@@ -44,11 +44,11 @@ def attach(arrays: tuple[Any, ...], places: Array | None) -> tuple[Any, ...]:
 
 def of_stored(stored: Array) -> Array | None:
     """Return the places in an array from a file, which may lack ``held_out``; None if it holds something else."""
-    fields = stored.dtype.descr
-    if fields not in (PLACE_DTYPE.descr, PLACE_DTYPE.descr[:-1]):
+    if stored.dtype.descr not in (PLACE_DTYPE.descr, PLACE_DTYPE.descr[:-1]):
         return None
     places = np.zeros(stored.shape, PLACE_DTYPE)
-    places[[name for name, _ in fields]] = stored
+    for name in stored.dtype.names or ():
+        places[name] = stored[name]
     return places
 
 

@@ -56,7 +56,7 @@ def split_directories(directories: Iterable[Path]) -> dict[Path, Split]:
     for directory in set(directories):
         for path in (directory, *directory.parents)[:-1]:
             children[path.parent].add(path.name)
-    found = {}
+    found: dict[Path, Split] = {}
     for parent, names in children.items():
         found |= {parent / name: split for name, split in splits_among(names).items()}
         name = min(names)

@@ -43,7 +43,7 @@ class BlockParser:
         lines = (block if decimal == "." else block.translate(_SWAPPED_MARKS)).split("\n")
         # If the last line leaves a quote open, this further row goes missing.
         lines[-1] = lines[0]
-        if self._has_spacing_rules(block) or max(map(len, lines)) > MAX_CELL_CHARS and self._has_long_cell(lines):
+        if self._has_spacing_rules(block) or (max(map(len, lines)) > MAX_CELL_CHARS and self._has_long_cell(lines)):
             raise ValueError("a line needs the rules for single rows")
         if not lines[0].strip():
             raise ValueError("a line is blank")

@@ -14,11 +14,11 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.device.config import load as load_device
 from fleetfed.gateway.config import load as load_gateway
 from fleetfed.sdk.client.control import OperatorConfig
-from fleetfed.shared.data.examples import Examples
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity

@@ -25,9 +25,9 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.client.models import fetch_model
-from fleetfed.shared.data.examples import Examples
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.run import Options, run_fleet
+from fleetfed.shared.data.examples import Examples
 
 pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
 pytest.importorskip("sklearn", reason="the digits come with scikit-learn")

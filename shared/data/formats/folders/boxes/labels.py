@@ -82,7 +82,9 @@ class Boxes(Labeling):
                 f"{directory} names the classes, but the model does not, so they cannot be matched. Build the model "
                 "with its --label-file. If the labels already have the model's class numbers, remove the list of names",
             )
-        unnamed = [file[0] for picture, file in files if not (self._names[file[0].parent] or self._has_named_boxes(picture))]
+        unnamed = [
+            file[0] for picture, file in files if not (self._names[file[0].parent] or self._has_named_boxes(picture))
+        ]
         for path in unnamed if targets.objects and len(targets.names) > 1 else ():
             if not self._has_models_numbers(path):
                 raise DataError(

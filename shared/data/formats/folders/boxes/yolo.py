@@ -38,7 +38,7 @@ def has_boxes(directory: Path) -> bool:
 
 def read_rows(path: Path, encoding: str, classes: int, *, has_keypoints: bool) -> list[tuple[int, list[float]]]:
     """Return the number of each line with its class and its box. Raise `DataError` or `OSError` if one is unusable."""
-    rows = []
+    rows: list[tuple[int, list[float]]] = []
     with closing(read_blocks(path, encoding)) as blocks:
         for number, line in number_lines(blocks):
             try:
