@@ -8,7 +8,9 @@ from typing import Final
 
 from fleetfed.shared.data.formats import listing, registry
 from fleetfed.shared.data.formats.folders.boxes.class_lists import may_have_names
+from fleetfed.shared.data.formats.folders.classes import ClassDirectories, check_no_split, has_splits_without_classes
 from fleetfed.shared.data.formats.folders.folder import is_media, is_metadata
+from fleetfed.shared.data.formats.folders.reader import FolderFormat
 from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.splitting.split_names import splits_among
 from fleetfed.shared.errors import ConfigError
@@ -24,7 +26,9 @@ def is_per_device(path: Path) -> bool:
     """Return whether a path is a directory for `device_files`, and not a single source such as images by class."""
     if not path.is_dir() or registry.is_single_source(path):
         return False
-    return bool(_device_sources(path)) or not (_has_media(path) or _has_classes(path))
+    if _device_sources(path):
+        return True
+    return not (_has_media(path) or _has_classes(path) or any(map(_is_class, listing.peek(path))))
 
 
 def device_files(directory: Path) -> dict[str, Path]:
@@ -55,6 +59,7 @@ def device_files(directory: Path) -> dict[str, Path]:
             f"{directory}: {first_names(splits)} are splits, not devices. Pass only the training data. If they are "
             "devices, rename them"
         )
+    check_no_split(directory, "devices, rename them")
     return paths_by_device
 
 
@@ -88,9 +93,19 @@ def _device_sources(directory: Path) -> list[Path]:
     if len(data_files) > media_directories:
         return data_files
     sources = [path for path in paths if path.is_dir() and (registry.is_single_source(path) or _has_classes(path))]
+    if any(map(_is_class, sources)):
+        return []
     if sources or media_directories or any(map(is_media, paths)):
         return sources
     return [path for path in paths if registry.data_suffix(path) and _may_be_data(path)]
+
+
+def _is_class(directory: Path) -> bool:
+    """Return whether a directory has splits, but no labels other than its own name."""
+    formats = [
+        each.labeling for each in registry.FORMATS if isinstance(each, FolderFormat) and each.is_export(directory)
+    ]
+    return formats == [ClassDirectories] and has_splits_without_classes(directory)
 
 
 def _stem(path: Path) -> str:

@@ -11,13 +11,22 @@ import numpy as np
 
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fitting.targets import Targets
+from fleetfed.shared.data.formats import listing
 from fleetfed.shared.data.formats.folders import edge_impulse
 from fleetfed.shared.data.formats.folders.copies import is_copy
-from fleetfed.shared.data.formats.folders.folder import Folder, has_media, is_metadata, subdirectories
+from fleetfed.shared.data.formats.folders.folder import (
+    TABLE_SUFFIXES,
+    Folder,
+    has_media,
+    is_media,
+    is_metadata,
+    subdirectories,
+)
 from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeling, note_files
 from fleetfed.shared.data.formats.listing import Entry
 from fleetfed.shared.data.intake import MAX_UNUSABLE_EXAMPLE_FRACTION
-from fleetfed.shared.data.splitting.split_names import Split, split_named, splits_among
+from fleetfed.shared.data.names import first_names
+from fleetfed.shared.data.splitting.split_names import Split, doubtful_splits, split_named, splits_among
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 
 
@@ -44,20 +53,17 @@ class ClassDirectories(_Named):
         if Split.TRAINING in (split for path, split in folder.splits.items() if len(path.parts) == 1):
             self._outside = [path for path, _, _ in folder.media if folder.split_directory(path) is None]
             self.media = self.labeled = [entry for entry in folder.media if folder.split_directory(entry[0])]
+        self._has_splits_in_classes = len(set(map(self._name_above, folder.splits))) > 1
         loose = [path for path, _, _ in self.media if not self._directory_name(path)]
-        prefixes = {path: _prefix(path.name) for path in loose}
-        # A prefix that few files share is part of their names.
-        are_classes = 2 * len(set(prefixes.values())) <= len(loose) and 2 * len(loose) > len(self.media)
-        self._prefixes = prefixes if are_classes else {}
+        self._prefixes = _class_prefixes(loose) if 2 * len(loose) > len(self.media) else {}
 
     @staticmethod
     def is_described(directory: Path) -> bool:
         """Return whether a directory has splits. Without them, its subdirectories may also be devices."""
         paths = {path.name: path for path in subdirectories(directory)}
-        names = list(splits_among(paths))
         if len(paths) == 1 and min(paths).isalpha() and split_named(min(paths)) is Split.TRAINING:
-            names = [name for name, path in paths.items() if subdirectories(path)]
-        return any(has_media(paths[name]) for name in names)
+            return any(subdirectories(path) and has_media(path) for path in paths.values())
+        return bool(_splits_in(directory))
 
     @classmethod
     def matches(cls, directory: Path, config: DataConfig, targets: Targets) -> bool:
@@ -65,12 +71,28 @@ class ClassDirectories(_Named):
         return True
 
     def check(self) -> None:
-        """Reject directories that hold pictures and their labels, and so are not classes."""
-        if not any(map(self.targets.knows, ("images", "labels"))) and set(map(self.class_name, self.media)) == {
-            "images"
-        }:
-            problem = f"{self.folder.directory} has its pictures in images/, and no labels that this model takes"
+        """Reject directories that are not classes: splits, and those that hold pictures and their labels."""
+        directory, names = self.folder.directory, set(map(self.class_name, self.media))
+        if self.targets.card and (names == {""} or (names == {"images"} and not self._is_class("images"))):
+            tables = [path for path, _, _ in self.folder.others if path.suffix.lower() in TABLE_SUFFIXES]
+            if tables:
+                problem = f"{directory} has no subdirectories for classes"
+                remedy = f"Create them. If {tables[0]} has the classes, name their column in data.label"
+                raise DataError(DataProblem.UNFIT, f"{problem}. {remedy}")
+        if names == {"images"} and not any(map(self.targets.knows, ("images", "labels"))):
+            problem = f"{directory} has its pictures in images/, and no labels that this model takes"
             raise DataError(DataProblem.UNFIT, f"{problem}. See the formats in docs/how-to/data.md")
+        if any(self._is_class(name) for name in names if split_named(name)):
+            return
+        if names and all(map(split_named, names)):
+            problem = f"{directory}: all its classes are named like splits: {first_names(sorted(names))}"
+            remedy = "Arrange the files as train/CLASS/ and val/CLASS/, or name the classes with --class-name"
+            raise DataError(DataProblem.UNFIT, f"{problem}. {remedy}")
+        if not self.folder.splits:
+            check_no_split(directory, "classes, name them with --class-name")
+
+    def _is_class(self, name: str) -> bool:
+        return self.targets.card is not None and self.targets.knows(name)
 
     def has_labels(self) -> bool:
         """Return whether most files have a class."""
@@ -79,20 +101,63 @@ class ClassDirectories(_Named):
         )
 
     def class_name(self, entry: Entry) -> str:
-        """Return the name of the first directory that is not a split, or else the file's prefix."""
+        """Return the name of the directory next to the file's split or of its first one, or else its prefix."""
         return self._directory_name(entry[0]).removesuffix(".class") or self._prefixes.get(entry[0], "")
 
     def _directory_name(self, path: Path) -> str:
         split = self.folder.split_directory(path)
-        depth = len(split.parts) if split else 0
-        names = path.parts[depth:-1] or path.parts[: max(depth - 1, 0)][-1:]
-        return names[0] if names else ""
+        below = "".join(path.parts[len(split.parts) if split else 0 : -1][:1])
+        above = self._name_above(split) if split else ""
+        if not (above and below):
+            return above or below
+        names = (above, below) if self._has_splits_in_classes else (below, above)
+        return next(filter(self._is_class, names), names[0])
+
+    def _name_above(self, split: Path) -> str:
+        return next(path.name for path in split.parents if path not in self.folder.splits)
 
     def notes(self) -> Iterator[str]:
         """Yield notes on the files that are not used."""
         yield from note_files("ignored {} files that are in no split", self._outside)
         others = [path for path, _, _ in reversed(self.folder.others) if not is_metadata(path)]
         yield from note_files("ignored {} files that are not images or audio", others)
+
+
+def check_no_split(directory: Path, alternative: str) -> None:
+    """Reject ``train/`` beside a directory that looks like a split, but lacks the name of one.
+
+    ``alternative`` says what else they may be, and what to do then.
+    """
+    paths = subdirectories(directory)
+    if any(split_named(path.name) for path in paths):
+        contents = {path.name: {each.name for each in subdirectories(path)} for path in paths}
+        if pair := doubtful_splits(contents):
+            problem = f"{directory}: {pair[0]!r} and {pair[1]!r} have the same subdirectories, so they may be splits"
+            remedy = f"Name splits train, val and test. If they are {alternative}"
+            raise DataError(DataProblem.UNFIT, f"{problem}. {remedy}")
+
+
+def has_splits_without_classes(directory: Path) -> bool:
+    """Return whether a directory's splits hold their files unsorted, as those of ``cat/train/1.jpg`` do."""
+    paths = [path for split in _splits_in(directory) for path in listing.peek(split)]
+    files = list(filter(is_media, paths))
+    is_sorted = any(has_media(path) for path in paths if not is_media(path)) or any(_class_prefixes(files).values())
+    return bool(files) and not is_sorted
+
+
+def _splits_in(directory: Path) -> list[Path]:
+    paths = subdirectories(directory)
+    if not any(split_named(path.name) for path in paths):
+        return []
+    # An empty split is still a sign that the others are splits.
+    names = splits_among(path.name for path in paths) or splits_among(path.name for path in paths if has_media(path))
+    return [directory / name for name in names if has_media(directory / name)]
+
+
+def _class_prefixes(paths: list[Path]) -> dict[Path, str]:
+    """Return each file's prefix, if these are classes. A prefix that few files share is part of their names."""
+    prefixes = {path: _prefix(path.name) for path in paths}
+    return prefixes if 2 * len(set(prefixes.values())) <= len(paths) else {}
 
 
 def _prefix(name: str) -> str:

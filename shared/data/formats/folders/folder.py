@@ -18,6 +18,7 @@ from fleetfed.shared.data.text.lines import number_lines, read_blocks
 
 IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
 AUDIO_SUFFIXES: Final = (".wav", ".flac", ".ogg")
+TABLE_SUFFIXES: Final = (".csv", ".tsv")
 PICTURE_DIRECTORIES: Final = frozenset({"images", "image", "imgs", "jpegimages"})
 LABEL_DIRECTORIES: Final = frozenset(
     {"labels", "annotations", "annotation", "annots", "xml", "xmls", "masks", "mask", "segmentationclass"}

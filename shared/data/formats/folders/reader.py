@@ -70,8 +70,9 @@ class FolderFormat:
         return of_records(labeling.record(entry) for entry in labeling.labeled if entry not in unused)
 
     def class_names(self, config: DataConfig, path: Path) -> set[str]:
-        """Return the classes of the files that each have one."""
+        """Return the classes of the files that each have one. Raise as `Labeling.check`."""
         labeling = self._open(path, config, Targets())
+        labeling.check()
         return set(filter(None, map(labeling.class_name, labeling.labeled)))
 
     def _open(self, path: Path, config: DataConfig, targets: Targets) -> Labeling:

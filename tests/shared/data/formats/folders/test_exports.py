@@ -13,6 +13,7 @@ from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import declared_part, load, split
 from fleetfed.shared.data.splitting.places import PLACE_DTYPE, PLACES_ARRAY_NAME
+from fleetfed.shared.errors import DataError
 from tests.shared.data.examples import card, write_image
 from tests.shared.data.formats.folders.test_media import write_wav
 
@@ -46,12 +47,17 @@ def sides(path, holdout=0.2, **settings):
         ("{label}/{split}/{number}.png", ("train", "val", "test")),
         ("{split}/{label}.{number}.png", ("training", "testing", "testing")),
         ("{split}/{label}.class/{number}.png", ("train", "test", "test")),
+        ("{split}/{split}/{label}/{number}.png", ("training_set", "test_set", "test_set")),
+        ("{split}/{split}/{label}.{number}.png", ("seg_train", "seg_test", "seg_test")),
+        ("{split}/{label}/{number}.png", ("train_images", "eval", "test1")),
+        ("{label}/{split}/day1/{number}.png", ("train", "test", "test")),
     ],
 )
 def test_training_split_trains_and_the_others_are_held_out(tmp_path, pattern, splits):
     for name, part in zip(splits, (range(8), range(8, 10), range(10, 12)), strict=True):
         write(tmp_path, pattern, part, split=name)
     assert sides(tmp_path) == [list(range(8)), list(range(8, 12))]
+    assert set(load(DataConfig(path=tmp_path)).names) == set(NAMES)
     assert sides(tmp_path, holdout=0) == [list(range(8)), []]
     assert numbers(declared_part(load(DataConfig(path=tmp_path), CARD), held_out=True)) == list(range(8, 12))
 
@@ -156,3 +162,35 @@ def test_untrained_model_is_named_after_the_classes_and_not_the_splits(tmp_path)
     model = zoo.load("digits", 1)
     two = replace(model.card, outputs=(replace(model.card.output, shape=(2,), classes=2),))
     assert datasets.complete_card(model.data, two, str(tmp_path), None).class_names == NAMES
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_one"),
+    [
+        ("{split}/{label}/{number}.png", True),
+        ("{label}/{split}/{number}.png", True),
+        ("kitchen/{split}/{label}/{number}.png", False),
+        ("kitchen/{split}/{label}.{number}.png", False),
+    ],
+)
+def test_device_has_splits_and_classes_of_its_own(tmp_path, pattern, is_one):
+    for name in ("training", "test_set"):
+        write(tmp_path, pattern, range(4), split=name)
+    assert list(datasets.paths_of(tmp_path).values()) == [tmp_path if is_one else tmp_path / "kitchen"]
+
+
+def test_directories_that_may_be_splits_are_classes_only_if_the_model_says_so(tmp_path):
+    for name in ("train", "holdout"):
+        write(tmp_path, name + "/{label}/{number}.png", range(2))
+    for reading in (lambda: datasets.paths_of(tmp_path), lambda: load(DataConfig(path=tmp_path))):
+        with pytest.raises(DataError, match="'train' and 'holdout' have the same subdirectories"):
+            reading()
+    assert len(load(DataConfig(path=tmp_path), card(classes=2, class_names=("train", "holdout")))) == 4
+
+
+def test_classes_that_are_all_named_like_splits_stop_and_name_no_model(tmp_path):
+    for name in ("train_set", "train_data"):
+        write(tmp_path, name + "/{number}.png", range(2))
+    with pytest.raises(DataError, match="named like splits"):
+        load(DataConfig(path=tmp_path))
+    assert not sources.name_classes(b"", card(classes=2), [tmp_path]).class_names
