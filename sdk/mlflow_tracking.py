@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import re
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
@@ -57,10 +58,7 @@ class _Tracker:
         """Log a round's numbers, with the round as the step. ``at`` is in unix milliseconds."""
         from mlflow.entities import Metric
 
-        # Replace special characters, because a custom evaluator may choose metric names that MLflow rejects.
-        metrics = [
-            Metric(re.sub(r"[^\w -]", "_", name), value, at, row["round"]) for name, value in scalars(row).items()
-        ]
+        metrics = [Metric(name, value, at, row["round"]) for name, value in _with_clean_names(scalars(row)).items()]
         self.client.log_batch(run_id, metrics=metrics)
 
     def log_model(self, run_id: str, run: Run, directory: str) -> None:
@@ -112,9 +110,10 @@ class MLflowCallback(Callback):
         run = run or client.create_run(self._tracker.experiment_id(), run_name=self._run_name or None)
         self.run_id = run.info.run_id
         # MLflow rejects a second value for a parameter, as when a joined run is continued. Log those as tags.
-        logged_params = client.get_run(self.run_id).data.params
-        for name, value in _flatten(settings).items():
-            (client.set_tag if name in logged_params else client.log_param)(self.run_id, name, value)
+        with self._failing_on_error():
+            logged_params = client.get_run(self.run_id).data.params
+            for name, value in _parameters(settings).items():
+                (client.set_tag if name in logged_params else client.log_param)(self.run_id, name, value)
 
     def on_round_end(self, row: Row) -> None:
         """Log the round's numbers."""
@@ -123,19 +122,46 @@ class MLflowCallback(Callback):
     def on_run_end(self, run: Run | None) -> None:
         """Log the models under ``model`` and ``best``, and end the MLflow run."""
         if run is not None:
-            self._tracker.log_model(self.run_id, run, "model")
-            if run.best_model:
-                self._tracker.log_model(self.run_id, run.best, "best")
+            with self._failing_on_error():
+                self._tracker.log_model(self.run_id, run, "model")
+                if run.best_model:
+                    self._tracker.log_model(self.run_id, run.best, "best")
+        self._end_run("FAILED" if run is None else "FINISHED")
+
+    @contextmanager
+    def _failing_on_error(self) -> Iterator[None]:
+        """Mark the run as failed if the block raises. No `on_run_end` follows, so it would stay RUNNING."""
+        try:
+            yield
+        except BaseException:
+            self._end_run("FAILED")
+            raise
+
+    def _end_run(self, status: str) -> None:
         if self._owns_run:
-            self._tracker.client.set_terminated(self.run_id, "FAILED" if run is None else "FINISHED")
+            self._tracker.client.set_terminated(self.run_id, status)
 
 
-def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """Return the values of nested tables as strings, by names with dots."""
-    flat: dict[str, str] = {}
+def _with_clean_names(table: Mapping[str, T]) -> dict[str, T]:
+    """Replace the characters that MLflow rejects in a name. Users choose the names of classes and custom metrics.
+
+    Names that become equal, such as ``a<b`` and ``a>b``, get further underscores, so that no value is lost.
+    """
+    cleaned: dict[str, T] = {}
     for name, value in table.items():
+        key = re.sub(r"[^\w -]", "_", str(name))
+        while key in cleaned:
+            key += "_"
+        cleaned[key] = value
+    return cleaned
+
+
+def _parameters(table: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+    """Return the values of nested tables as strings, by clean names that are joined with dots."""
+    flat: dict[str, str] = {}
+    for name, value in _with_clean_names(table).items():
         key = f"{prefix}{name}"
-        flat |= _flatten(value, f"{key}.") if isinstance(value, Mapping) else {key: str(value)}
+        flat |= _parameters(value, f"{key}.") if isinstance(value, Mapping) else {key: str(value)}
     return flat
 
 
@@ -256,10 +282,10 @@ class MLflowMirror:
         directory = f"releases/{release.version}"
         tracker.log_model(run.run_id, Run(model=fetched.data, card=ModelCard.decode(fetched.card)), directory)
         # MLflow assigns its own version numbers, so the fleet's version is stored as a tag.
-        tags = {_VERSION_TAG: release.version, "fleetfed.sha256": details.sha256}
-        score = {release.metric: release.score} if release.metric else {}
+        tags = {_VERSION_TAG: str(release.version), "fleetfed.sha256": details.sha256}
+        score = {release.metric: str(release.score)} if release.metric else {}
         return tracker.client.create_model_version(
-            self._name, f"{run.artifact_uri}/{directory}", run.run_id, tags=_flatten(tags | score)
+            self._name, f"{run.artifact_uri}/{directory}", run.run_id, tags=tags | score
         )
 
     def _set_aliases(self, client: Any, numbers: Mapping[str, str]) -> None:

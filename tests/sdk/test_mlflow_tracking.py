@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from fleetfed_testing.simulated_digits import X, Y, run
@@ -42,3 +43,28 @@ def test_callback_reuses_the_active_mlflow_run_and_leaves_it_open(
         run(2, run(1, callbacks=[MLflowCallback()]), callbacks=[MLflowCallback()])
         assert mlflow.get_run(active.info.run_id).info.status == "RUNNING"
     assert [each.step for each in mlflow.MlflowClient().get_metric_history(active.info.run_id, "bytes_up")] == [1, 2, 3]
+
+
+def test_class_names_that_mlflow_rejects_are_cleaned_and_stay_distinct(mlflow_uri: str) -> None:
+    from mlflow import MlflowClient
+
+    callback = MLflowCallback(tracking_uri=mlflow_uri)
+    callback.on_run_begin({"training": {"class_weight": {"fault (inner race)": 2.0, "<5": 3.0, ">5": 4.0}}})
+    assert MlflowClient(mlflow_uri).get_run(callback.run_id).data.params == {
+        "training.class_weight.fault _inner race_": "2.0",
+        "training.class_weight._5": "3.0",
+        "training.class_weight._5_": "4.0",
+    }
+
+
+@pytest.mark.parametrize("method", ["log_param", "log_artifacts"])
+def test_run_is_marked_as_failed_if_logging_fails(
+    mlflow_uri: str, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    from mlflow import MlflowClient
+
+    monkeypatch.setattr(MlflowClient, method, Mock(side_effect=OSError("disk full")))
+    callback = MLflowCallback(tracking_uri=mlflow_uri)
+    with pytest.raises(OSError, match="disk full"):
+        run(1, callbacks=[callback])
+    assert MlflowClient(mlflow_uri).get_run(callback.run_id).info.status == "FAILED"
