@@ -71,6 +71,13 @@ def has_exports(directory: Path, is_described: Callable[[Path], bool]) -> bool:
     return any(is_export(path, is_described) for path in (directory, *subdirectories(directory)))
 
 
+def may_be_sorted(directory: Path) -> bool:
+    """Return whether a directory's files may be sorted into classes or devices."""
+    paths = subdirectories(directory)
+    splits = [path for path in paths if split_named(path.name)]
+    return sum(map(has_media, set(paths) - set(splits))) > 1 or any(map(may_be_sorted, splits))
+
+
 def subdirectories(directory: Path) -> list[Path]:
     """Like `listing.peek`, without files."""
     # Unlike the methods of `Path`, the `os.path` functions do not raise if access to the directory is denied.
@@ -105,6 +112,17 @@ class Folder:
         for path, _, _ in self.others:
             if path.suffix.lower() == ".txt" and (split := split_named(path.stem)) and path.stem not in self._by_stem:
                 self.declare(self.listed_in(path), split)
+
+    @cached_property
+    def label_media(self) -> set[Path]:
+        """The media in a directory of labels that lies beside pictures. Elsewhere, ``mask/`` may be a class."""
+        parents = {path.parent for path, _, _ in self.media}
+        directories = {directory for parent in parents for directory in (parent, *parent.parents)}
+        with_pictures = parents | {each.parent for each in directories if each.name.lower() in PICTURE_DIRECTORIES}
+        roots = {
+            each for each in directories if each.name.lower() in LABEL_DIRECTORIES and each.parent in with_pictures
+        }
+        return {path for path, _, _ in self.media if not roots.isdisjoint(path.parents)} if roots else set()
 
     def declare(self, paths: Iterable[Path], split: Split) -> None:
         """Put files into a split, whatever their directory is called. A file in several splits trains if one does."""

@@ -62,14 +62,19 @@ def read_annotations(folder: Folder, source: Path) -> Annotations:
         raise format_error(folder.directory / source, "COCO's", error) from error
 
 
+def _id(value: object) -> str:
+    """Return an id in one spelling. Converters write 1, 1.0 and "1" in the same file."""
+    return str(value).removesuffix(".0")
+
+
 def _parse(content: Any, folder: Folder, source: Path) -> Annotations:
-    names = {category["id"]: category["name"].strip() for category in content.get("categories", ())}
+    names = {_id(category["id"]): category["name"].strip() for category in content.get("categories", ())}
     by_image = defaultdict(list)
     for annotation in content.get("annotations", ()):
         # As in Ultralytics, a box around a crowd is no object.
         if not annotation.get("iscrowd"):
             box = dict(zip(("x", "y", "width", "height"), annotation.get("bbox") or (), strict=False))
-            by_image[annotation["image_id"]].append({"label": names.get(annotation["category_id"])} | box)
+            by_image[_id(annotation["image_id"])].append({"label": names.get(_id(annotation["category_id"]))} | box)
     split = split_named(source.stem) or split_named(source.parent.name)
     directories = (
         path for path, other in folder.splits.items() if other is split and source.parent not in folder.splits
@@ -80,7 +85,7 @@ def _parse(content: Any, folder: Folder, source: Path) -> Annotations:
     for image in content["images"] if "annotations" in content else ():
         if path := folder.locate(image["file_name"], base):
             size = float(image.get("width") or 0), float(image.get("height") or 0)
-            annotations.boxes[path] = PixelBoxes(source, by_image[image["id"]], size)
+            annotations.boxes[path] = PixelBoxes(source, by_image[_id(image["id"])], size)
         else:
             annotations.missing.append(image["file_name"])
     if split:

@@ -27,12 +27,14 @@ class DataYaml(NamedTuple):
         root: the directory to which the splits are relative, on the machine that the file was written for.
         splits: each split's directories and lists of pictures.
         has_keypoints: whether keypoints follow each box.
+        has_count: whether it has ``nc``, the number of classes. Without that and splits, it is only a list of names.
     """
 
     names: dict[int, str]
     root: str = ""
     splits: tuple[tuple[Split, str], ...] = ()
     has_keypoints: bool = False
+    has_count: bool = False
 
 
 def parse_yaml(text: str) -> DataYaml:
@@ -60,6 +62,7 @@ def parse_yaml(text: str) -> DataYaml:
         next(_texts(nodes["path"]), "") if "path" in nodes else "",
         tuple((split, path) for key, node in nodes.items() if (split := split_named(key)) for path in _texts(node)),
         "kpt_shape" in nodes,
+        "nc" in nodes,
     )
 
 
@@ -101,12 +104,13 @@ def find_descriptions(folder: Folder) -> dict[Path, DataYaml]:
 
     As in Ultralytics, a file that is named after the directory hides the others. Invalid files are left out.
     """
-    name = folder.directory.resolve().name
+    directory = folder.directory.resolve()
+    name = directory.name
     inside = [folder.directory / path for path, _, _ in sorted(folder.others) if path.suffix.lower() in YAML_SUFFIXES]
     found = _read_valid(inside, folder.encoding)
     if not found:
         beside = _read_valid(files_beside(folder.directory), folder.encoding)
-        found = {path: each for path, each in beside.items() if path.stem == name or name in _directory_names(each)}
+        found = {path: each for path, each in beside.items() if path.stem == name or _points_into(directory, each)}
     return {path: each for path, each in found.items() if path.stem == name} or found
 
 
@@ -122,14 +126,19 @@ def _parts(text: str) -> list[str]:
     return [part for part in PurePosixPath(text.replace("\\", "/")).parts if part not in ("/", "..")]
 
 
-def _directory_names(description: DataYaml) -> list[str]:
-    return _parts(description.root)[-1:] + [part for _, path in description.splits for part in _parts(path)]
+def _points_into(directory: Path, description: DataYaml) -> bool:
+    """Return whether a description's root is a directory, or a split's path leads through it to something there."""
+    paths = [_parts(f"{description.root}/{text}") for _, text in description.splits]
+    ends = (parts[index + 1 :] for parts in paths for index, part in enumerate(parts) if part == directory.name)
+    is_root = _parts(description.root)[-1:] == [directory.name]
+    return is_root or any(os.path.exists(directory.joinpath(*end)) for end in ends)
 
 
 def declare_splits(folder: Folder, file: Path, description: DataYaml) -> list[list[Path]]:
     """Tell the folder each picture's split, and return the pictures of each split.
 
-    The paths are usually from another machine, so the longest end of each that exists here counts.
+    The paths are usually from another machine, so the longest end of each that exists here counts. A data set's
+    description without any paths covers its whole directory, and a mere list of names covers nothing.
     """
     base = file.parent.relative_to(folder.directory) if file.is_relative_to(folder.directory) else Path()
     pictures = [path for path, _, _ in folder.media if path.is_relative_to(base)]
@@ -141,7 +150,7 @@ def declare_splits(folder: Folder, file: Path, description: DataYaml) -> list[li
             is_list = os.path.isfile(folder.directory / path)
             groups.append(folder.listed_in(path) if is_list else [each for each in pictures if path in each.parents])
             folder.declare(groups[-1], split)
-    if groups:
+    if description.splits or not description.has_count:
         return groups
     by_split: dict[Split | None, list[Path]] = {}
     for picture in pictures:

@@ -12,20 +12,25 @@ from fleetfed.shared.data.formats.folders import edge_impulse
 from fleetfed.shared.data.formats.folders.boxes import coco, data_yaml, voc, yolo
 from fleetfed.shared.data.formats.folders.boxes.class_lists import may_have_names
 from fleetfed.shared.data.formats.folders.boxes.pixel_boxes import PixelBoxes
-from fleetfed.shared.data.formats.folders.folder import Folder, is_metadata, is_picture, pairing_key
+from fleetfed.shared.data.formats.folders.folder import LABEL_DIRECTORIES, Folder, is_metadata, is_picture, pairing_key
 from fleetfed.shared.data.formats.folders.labeling import note_files
 from fleetfed.shared.data.formats.listing import Entry
 from fleetfed.shared.errors import ConfigError
 
+_YOLO_DIRECTORY: Final = "labels"
 _EXPORT_DURATION_NS: Final = 3600 * 10**9
 """A picture that is this much newer than the export's YAML file was added later, as by a camera."""
+
+
+def _label_directories(path: Path) -> frozenset[str]:
+    return LABEL_DIRECTORIES.intersection(map(str.lower, path.parts[:-1]))
 
 
 class BoxExport:
     """The files of a directory with boxes, by their role.
 
     Attributes:
-        pictures: all pictures, oldest first.
+        pictures: all pictures other than masks, oldest first.
         labeled: those that have labels or are backgrounds, ordered by when they or their label files last changed.
         descriptions: the YAML files that describe the export, by their full path.
         name_files: the files in the directory that may list class names.
@@ -39,16 +44,18 @@ class BoxExport:
 
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
-        self.pictures = [entry for entry in folder.media if is_picture(entry[0])]
+        self.pictures = [entry for entry in folder.media if is_picture(entry[0]) and entry[0] not in folder.label_media]
         self._pictures: dict[tuple[str, ...], list[Entry]] = defaultdict(list)
         for entry in self.pictures:
             self._pictures[pairing_key(entry[0])].append(entry)
         self._label_files: dict[tuple[str, tuple[str, ...]], list[Entry]] = defaultdict(list)
-        self._other_files: list[Path] = []
+        self._other_files = sorted(folder.label_media)
         self._missing: set[str] = set()
         self.name_files: list[Path] = []
         self.listed: dict[Path, list[PixelBoxes]] = defaultdict(list)
         self.categories: list[str] = []
+        texts = (path for path, _, _ in folder.others if path.suffix.lower() == yolo.SUFFIX)
+        self._has_yolo_directory = any(_YOLO_DIRECTORY in _label_directories(path) for path in texts)
         for entry in sorted(folder.others):
             self._add(entry)
         for sample in edge_impulse.read_samples(folder):
@@ -58,7 +65,8 @@ class BoxExport:
                 self._missing.add(sample.name)
         self.descriptions = data_yaml.find_descriptions(folder)
         labeled = {entry[0] for entry in self.pictures if self._has_labels(entry)}
-        labeled |= self._find_backgrounds(labeled)
+        self._backgrounds = self._find_backgrounds(labeled) - labeled
+        labeled |= self._backgrounds
         self.labeled = [entry for entry in self.pictures if entry[0] in labeled]
         self.labeled.sort(key=lambda picture: max(time for _, _, time in (picture, *self._own_files(picture))))
 
@@ -68,7 +76,7 @@ class BoxExport:
             return
         if may_have_names(path):
             self.name_files.append(path)
-        elif path.suffix.lower() in (yolo.SUFFIX, voc.SUFFIX):
+        elif path.suffix.lower() == voc.SUFFIX or self._is_yolo(path):
             self._label_files[path.suffix.lower(), pairing_key(path)].append(entry)
         elif pairing_key(path) not in self._pictures and coco.is_coco(self._folder.directory / path):
             annotations = coco.read_annotations(self._folder, path)
@@ -79,10 +87,16 @@ class BoxExport:
         else:
             self._other_files.append(path)
 
+    def _is_yolo(self, path: Path) -> bool:
+        """Return whether a file may have YOLO's labels. Beside ``labels``, ``annotations`` has another tool's."""
+        directories = _label_directories(path)
+        is_foreign = self._has_yolo_directory and directories and _YOLO_DIRECTORY not in directories
+        return path.suffix.lower() == yolo.SUFFIX and not is_foreign
+
     def _find_backgrounds(self, labeled: set[Path]) -> set[Path]:
         """Return the pictures without a label file that show nothing, as Ultralytics reads a data set.
 
-        A picture is only unlabeled if no YAML file describes it, if it came later, or if its split has no labels.
+        A picture is only unlabeled if no YAML file lists it, if it came later, or if its split has no labels.
         """
         times = {path: time for path, _, time in self.pictures}
         backgrounds: set[Path] = set()
@@ -117,7 +131,9 @@ class BoxExport:
         return paths[-1] if files else None
 
     def notes(self) -> Iterator[str]:
-        """Yield notes on the files that are not used."""
+        """Yield notes on the backgrounds, and on the files that are not used."""
+        for note in note_files("took {} pictures without a label file for backgrounds", sorted(self._backgrounds)):
+            yield f"{note}. If they are only unlabeled, move them out of the export"
         labeled = set(self.labeled)
         unlabeled = [entry[0] for entry in self.pictures if entry not in labeled]
         remedy = "list it with no boxes" if self.listed else "give it an empty label file"

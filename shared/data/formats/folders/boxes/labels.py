@@ -23,7 +23,7 @@ from fleetfed.shared.data.formats.folders.boxes.class_lists import Names, files_
 from fleetfed.shared.data.formats.folders.boxes.data_yaml import YAML_SUFFIXES
 from fleetfed.shared.data.formats.folders.boxes.export import BoxExport
 from fleetfed.shared.data.formats.folders.boxes.pixel_boxes import PixelBoxes
-from fleetfed.shared.data.formats.folders.folder import Folder
+from fleetfed.shared.data.formats.folders.folder import PICTURE_DIRECTORIES, Folder, may_be_sorted
 from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeling
 from fleetfed.shared.data.formats.folders.pictures import Pictures, upright_size
 from fleetfed.shared.data.formats.listing import Entry
@@ -57,8 +57,21 @@ class Boxes(Labeling):
 
     @classmethod
     def matches(cls, directory: Path, config: DataConfig, targets: Targets) -> bool:
-        """Return whether a directory is read for an object detector, or has boxes and the model needs no labels."""
-        return bool(targets.objects) or (not targets.needed and super().matches(directory, config, targets))
+        """Return whether a directory is read for an object detector, or has boxes and the model needs no labels.
+
+        Directories of classes stay so if only some of their pictures have boxes.
+        """
+        if targets.objects or targets.needed:
+            return bool(targets.objects)
+        if not (super().matches(directory, config, targets) or voc.has_boxes(directory, is_sparse=True)):
+            return False
+        if not may_be_sorted(directory):
+            return True
+        export = BoxExport(Folder(directory, config.encoding))
+        has_picture_directory = any(
+            PICTURE_DIRECTORIES & set(map(str.lower, path.parts)) for path, _, _ in export.labeled
+        )
+        return has_picture_directory or 2 * len(export.labeled) > len(export.pictures)
 
     def record(self, entry: Entry) -> object:
         """Return a picture and its labels."""

@@ -23,6 +23,7 @@ from fleetfed.shared.errors import ConfigError
 SUFFIX: Final = ".xml"
 _MAX_FILE_CHARACTERS: Final = 1 << 20
 _PEEKED_FILES: Final = 5
+_PLURAL_ENDINGS: Final = ("", "s", "es")
 
 
 def read_boxes(directory: Path, source: Path, encoding: str) -> PixelBoxes:
@@ -54,13 +55,16 @@ def _box(element: Element) -> dict[str, object]:
     return {"label": element.findtext("name"), "x": left, "y": top, "width": right - left, "height": bottom - top}
 
 
-def has_boxes(directory: Path) -> bool:
+def has_boxes(directory: Path, *, is_sparse: bool = False) -> bool:
     """Return whether a directory has such files, beside its pictures or in a subdirectory such as ``Annotations``.
 
-    A classifier's directory may have them too. It is recognized by objects that are named like the directory.
+    A class's directory may have them too. It is recognized by objects that are named like the directory. Unless
+    ``is_sparse`` is set, it is also recognized by having them for at most half of its pictures.
     """
     paths = listing.peek(directory)
-    files: Iterable[Path] = (path.with_suffix(SUFFIX) for path in paths if is_picture(path))
+    pictures = list(filter(is_picture, paths))
+    beside = sorted({path.with_suffix(SUFFIX) for path in pictures}.intersection(paths))
+    files: Iterable[Path] = beside if is_sparse or 2 * len(beside) > len(pictures) else ()
     for subdirectory in subdirectories(directory):
         if subdirectory.name.lower() in LABEL_DIRECTORIES:
             nested = (file for path in subdirectories(subdirectory) for file in listing.peek(path))
@@ -69,5 +73,6 @@ def has_boxes(directory: Path) -> bool:
     for path in itertools.islice(candidates, _PEEKED_FILES):
         with suppress(ConfigError, OSError):
             names = read_boxes(directory, path.relative_to(directory), DEFAULT_ENCODING).names()
-            return path.parent != directory or not find_name(directory.name, names)
+            spellings = [name + ending for name in names for ending in _PLURAL_ENDINGS]
+            return path.parent != directory or not find_name(directory.name, spellings)
     return False

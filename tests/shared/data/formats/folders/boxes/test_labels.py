@@ -255,10 +255,14 @@ def test_class_numbers_without_names_are_not_guessed(tmp_path: Path) -> None:
     root = write_export(tmp_path / "sets/yard", X, Y, names="")
     with pytest.raises(DataError, match=r"does not say what the class numbers .*classes\.txt"):
         read(root)
-    (tmp_path / "sets/other.yaml").write_text("path: other\nnames: [red, green, blue]")
+    (tmp_path / "sets/other.yaml").write_text("train: /yard/other/images\nnames: [red, green, blue]")
     with pytest.raises(DataError, match="does not say"):
         read(root)
-    for file, text in (("sets/any.yaml", "path: ../datasets/yard\n"), ("yard.yaml", "")):
+    for file, text in (
+        ("sets/any.yaml", "path: ../datasets/yard\n"),
+        ("sets/any.yaml", "train: /a/yard/images\n"),
+        ("yard.yaml", ""),
+    ):
         (tmp_path / file).write_text(f"{text}names: [blue, green, red]")
         np.testing.assert_array_equal(read(root).y[..., 0], (2 - Y[..., 0]) * (Y[..., 3] > 0))
         (tmp_path / file).unlink()
@@ -277,6 +281,7 @@ def test_picture_without_a_label_file_is_a_background_only_as_part_of_an_export(
     assert len(read(tmp_path)) == 2
     (tmp_path / "data.yaml").write_text(f"train: ../train/images\ntest: ../test/images\nnames: {list(NAMES)}")
     assert len(read(tmp_path)) == 4
+    assert "took 2 pictures without a label file for backgrounds" in read(tmp_path).notes[0]
     os.utime(tmp_path / "train/images/000.png", (2**32, 2**32))
     assert len(read(tmp_path)) == 3
 
@@ -308,3 +313,26 @@ def test_box_follows_its_object_however_the_picture_is_fitted(tmp_path: Path, fi
     assert boxes_of(data) == [[[0, *box]]]
     assert np.flatnonzero(data.x[0, :, 16, 0] > 127).tolist() == list(range(*rows))
     assert (data.x[0, :8] == 114).all() == (fit is Fit.PAD)
+
+
+@pytest.mark.parametrize(
+    ("text", "count"), [("", 11), ("nc: 3\ntrain: elsewhere", 11), ("train: images", 12), ("nc: 3", 12)]
+)
+def test_list_of_names_makes_no_backgrounds(export: Path, text: str, count: int) -> None:
+    (export / "labels/003.txt").unlink()
+    (export / "data.yaml").write_text(f"{text}\nnames: {list(NAMES)}")
+    assert len(read(export)) == count
+
+
+@pytest.mark.parametrize("pattern", ["annotations/{:03}.txt", "masks/{:03}.png"])
+def test_other_labels_beside_yolos_are_ignored(export: Path, pattern: str) -> None:
+    (export / pattern).parent.mkdir()
+    for number in range(len(X)):
+        (export / pattern.format(number)).write_text("1,1,3,3,1,1,0,0")
+    data = read(export)
+    assert data.y.tolist() == Y.tolist()
+    assert data.notes == (f"ignored 12 files of other formats, such as {pattern.format(0)}",)
+
+
+def test_pictures_of_masks_are_no_masks(tmp_path: Path) -> None:
+    assert len(read(write_export(tmp_path, X, Y, "images/mask", "labels/mask"))) == len(X)

@@ -1,6 +1,7 @@
 """Pascal VOC's XML files and COCO's JSON files give the same boxes as YOLO's."""
 
 import json
+import re
 
 import numpy as np
 import pytest
@@ -89,12 +90,36 @@ def test_bad_xml_costs_only_its_picture_and_expands_no_entity(tmp_path, text, me
     assert all(part in data.notes[0] for part in ("3.xml", message))
 
 
-def test_classes_directory_with_xml_files_stays_a_class(tmp_path):
+@pytest.mark.parametrize(("directory", "pictures"), [("{}", 1), ("{}s", 1), ("all-{}", 3)])
+def test_classes_directory_with_xml_files_stays_a_class(tmp_path, directory, pictures):
     for name in NAMES[:2]:
-        write_image(tmp_path / name / "0.png", X[0])
+        for number in range(pictures):
+            write_image(tmp_path / directory.format(name) / f"{number}.png", X[0])
         box = "<bndbox><xmin>1</xmin><ymin>1</ymin><xmax>9</xmax><ymax>9</ymax></bndbox>"
-        (tmp_path / name / "0.xml").write_text(f"<annotation><object><name>{name}</name>{box}</object></annotation>")
+        text = f"<annotation><object><name>{name}</name>{box}</object></annotation>"
+        (tmp_path / directory.format(name) / "0.xml").write_text(text)
     assert list(datasets.paths_of(tmp_path).values()) == [tmp_path]
+    assert len(sources.read_fingerprints(DataConfig(), tmp_path)) == 2 * pictures
+
+
+def test_few_boxes_count_in_a_cameras_directory_but_not_among_classes(tmp_path):
+    camera = write_voc(tmp_path / "camera")
+    for number in range(2, 8):
+        (camera / f"{number}.xml").unlink()
+    np.testing.assert_array_equal(read(camera).all_origins, sources.read_fingerprints(DataConfig(), camera))
+    write_coco(tmp_path / "other/boxes.json", tmp_path / "other", range(1))
+    assert len(sources.read_fingerprints(DataConfig(), tmp_path)) == 9
+
+
+def test_masks_of_a_voc_export_are_not_its_pictures(tmp_path):
+    write_image(write_voc(tmp_path, "JPEGImages", "Annotations") / "SegmentationClass/0.png", X[0])
+    np.testing.assert_allclose(read(tmp_path).y, Y, atol=1e-6)
+
+
+def test_cocos_ids_may_be_numbers_in_one_list_and_text_in_another(tmp_path):
+    write_coco(file := tmp_path / "result.json", tmp_path, range(8))
+    file.write_text(re.sub(r'(_id": )(\d+)', r'\1"\2"', file.read_text()))
+    np.testing.assert_allclose(read(tmp_path).y, Y, atol=1e-6)
 
 
 @pytest.mark.parametrize(
