@@ -6,7 +6,7 @@ import itertools
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import cached_property
 from pathlib import Path, PurePosixPath
@@ -24,8 +24,8 @@ LABEL_DIRECTORIES: Final = frozenset(
     {"labels", "annotations", "annotation", "annots", "xml", "xmls", "masks", "mask", "segmentationclass"}
 )
 """Exports keep pictures and their labels in directories with these names, and pair them by the rest of the path."""
-_MAX_NAMESAKES: Final = 1000
-"""A name that more files share is found only by its exact path."""
+
+_Parts = tuple[str, ...]
 
 
 def is_media(path: Path) -> bool:
@@ -89,6 +89,39 @@ def _normal_parts(path: Path | str) -> tuple[str, ...]:
     return PurePosixPath(unicodedata.normalize("NFC", os.path.normpath(str(path).replace("\\", "/")))).parts
 
 
+class _Index:
+    """Finds the files in a directory whose path does not contradict a listed one.
+
+    Either the listed path is an end of the file's, or the file's is an end of the listed one. The latter comparison
+    leaves out what exports add and rename: directories such as ``images``, and splits if ``has_splits`` is set.
+    """
+
+    def __init__(self, paths: Iterable[Path], directory: Path, *, has_splits: bool) -> None:
+        self._has_splits = has_splits
+        self._by_end: dict[_Parts, list[Path]] = defaultdict(list)
+        self._by_plain_path: dict[_Parts, list[Path]] = defaultdict(list)
+        for path in paths:
+            *parents, name = _normal_parts(path)[len(directory.parts) :]
+            stem = os.path.splitext(name)[0]
+            for end in _ends(parents):
+                self._by_end[*end, stem].append(path)
+            self._by_plain_path[*self._plain(parents), stem].append(path)
+
+    def ending_with(self, parents: Sequence[str], stem: str) -> list[Path]:
+        return self._by_end.get((*parents, stem), [])
+
+    def within(self, parents: Sequence[str], stem: str) -> list[Path]:
+        return [path for end in _ends(self._plain(parents)) for path in self._by_plain_path.get((*end, stem), ())]
+
+    def _plain(self, names: Sequence[str]) -> list[str]:
+        names = [name for name in names if name.lower() not in PICTURE_DIRECTORIES]
+        return [name for name in names if not (self._has_splits and split_named(name))]
+
+
+def _ends(names: Sequence[str]) -> list[Sequence[str]]:
+    return [names[start:] for start in range(len(names) + 1)]
+
+
 class Folder:
     """The files of a directory. All paths are relative to it.
 
@@ -109,8 +142,10 @@ class Folder:
         self.others = [entry for entry in files if not is_media(entry[0])]
         self.splits = split_directories(path.parent for path, _, _ in self.media)
         self._declared: dict[Path, Split] = {}
+        self._indexes: dict[Path, _Index] = {}
+        self._found: dict[tuple[str, Path], list[Path]] = {}
         for path, _, _ in self.others:
-            if path.suffix.lower() == ".txt" and (split := split_named(path.stem)) and path.stem not in self._by_stem:
+            if path.suffix.lower() == ".txt" and (split := split_named(path.stem)) and path.stem not in self._stems:
                 self.declare(self.listed_in(path), split)
 
     @cached_property
@@ -162,30 +197,56 @@ class Folder:
         """Return the files whose path shares the longest end with a name, which is often from another machine."""
         if file := self.at(name, base):
             return [file]
+        if (name, base) not in self._found:
+            self._found[name, base] = self._search(name, base)
+        return self._found[name, base]
+
+    def _search(self, name: str, base: Path) -> list[Path]:
         *parents, last = _normal_parts(name) or ("",)
         stem, suffix = os.path.splitext(last)
-        candidates = self._by_stem.get(last) or [path for path in self._by_stem.get(stem, ()) if path.suffix == suffix]
-        if len(candidates) > _MAX_NAMESAKES:
-            return []
+        candidates = self._candidates(parents, last, base)
+        candidates = candidates or [path for path in self._candidates(parents, stem, base) if path.suffix == suffix]
         # A missing picture must not lend its labels to a namesake in another split.
         if named := set(filter(None, map(split_named, (*base.parts, *parents)))):
             directories = {path: self.split_directory(path) for path in candidates}
             candidates = [path for path, each in directories.items() if each is None or self.splits[each] in named]
 
-        def closeness(path: Path) -> tuple[int, bool]:
+        def closeness(path: Path) -> tuple[int, bool, bool]:
             are_equal = map(str.__eq__, reversed(parents), reversed(path.parent.parts))
-            return sum(itertools.takewhile(bool, are_equal)), path.is_relative_to(base)
+            return sum(itertools.takewhile(bool, are_equal)), path not in self.label_media, path.is_relative_to(base)
 
         best = max(map(closeness, candidates), default=None)
         return [path for path in candidates if closeness(path) == best]
 
+    def _candidates(self, parents: Sequence[str], stem: str, base: Path) -> list[Path]:
+        """Return the files that a listed path may mean. One that is listed among pictures is relative to them."""
+        own = self._index(base if base in self._by_directory else Path())
+        found = (
+            *own.ending_with(parents, stem),
+            *own.within(parents, stem),
+            *self._index(Path()).within(parents, stem),
+        )
+        return list(dict.fromkeys(found))
+
+    def _index(self, directory: Path) -> _Index:
+        if directory not in self._indexes:
+            paths = self._by_directory[directory] if directory.parts else self._by_path.values()
+            self._indexes[directory] = _Index(paths, directory, has_splits=bool(self.splits))
+        return self._indexes[directory]
+
     @cached_property
-    def _by_path(self) -> dict[tuple[str, ...], Path]:
+    def _by_path(self) -> dict[_Parts, Path]:
         return {_normal_parts(path): path for path, _, _ in self.media}
 
     @cached_property
-    def _by_stem(self) -> dict[str, list[Path]]:
+    def _by_directory(self) -> dict[Path, list[Path]]:
+        """The media at any depth of each subdirectory, without those that are labels."""
         paths = defaultdict(list)
         for path, _, _ in self.media:
-            paths[unicodedata.normalize("NFC", path.stem)].append(path)
+            for directory in () if path in self.label_media else path.parents[:-1]:
+                paths[directory].append(path)
         return dict(paths)
+
+    @cached_property
+    def _stems(self) -> set[str]:
+        return {unicodedata.normalize("NFC", path.stem) for path, _, _ in self.media}

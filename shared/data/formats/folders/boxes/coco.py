@@ -76,14 +76,12 @@ def _parse(content: Any, folder: Folder, source: Path) -> Annotations:
             box = dict(zip(("x", "y", "width", "height"), annotation.get("bbox") or (), strict=False))
             by_image[_id(annotation["image_id"])].append({"label": names.get(_id(annotation["category_id"]))} | box)
     split = split_named(source.stem) or split_named(source.parent.name)
-    directories = (
-        path for path, other in folder.splits.items() if other is split and source.parent not in folder.splits
-    )
-    base = next(directories, source.parent)
+    bases = [path for path, other in folder.splits.items() if other is split and source.parent not in folder.splits]
     annotations = Annotations(list(names.values()), {}, [])
     # A test split may list its pictures without any annotations.
     for image in content["images"] if "annotations" in content else ():
-        if path := folder.locate(image["file_name"], base):
+        paths = (folder.locate(image["file_name"], base) for base in bases or [source.parent])
+        if path := next(filter(None, paths), None):
             size = float(image.get("width") or 0), float(image.get("height") or 0)
             annotations.boxes[path] = PixelBoxes(source, by_image[_id(image["id"])], size)
         else:
