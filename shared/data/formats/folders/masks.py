@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from collections import defaultdict
@@ -32,6 +33,8 @@ from fleetfed.shared.model.arrays import Array
 
 _MASK_ENDING_PATTERN: Final = re.compile(r"[_-](mask|label|gt|seg)$", re.IGNORECASE)
 _WHITE: Final = 255
+_MAX_NOISE: Final = 32
+"""JPEG changes black and white by up to this much."""
 _MAX_PROPORTION_DIFFERENCE: Final = 0.05
 
 
@@ -111,12 +114,19 @@ class Masks(Labeling):
         if (values[..., 1:3] != values[..., :1]).any() and image.mode != "LA":
             problem = f"{path} has colors, and it is not known which class each means"
             raise DataError(DataProblem.UNFIT, f"{problem}. Save the class numbers as gray values or palette indices")
+        if image.mode in ("RGBA", "LA") and np.ptp(values[..., -1]) and not np.ptp(values[..., 0]):
+            problem = f"{path} has its shapes only in its transparency"
+            raise DataError(DataProblem.UNFIT, f"{problem}. Save the class numbers as gray values or palette indices")
         classes: Array = values[..., 0].astype(np.uint8) if image.mode == "1" else values[..., 0]
         output = self.targets.card.output if self.targets.card else None
         may_be_white = image.mode != "P" and not (output and (output.classes > 2 or output.ignore_class == _WHITE))
         # Black and white get shades between them from resizing and from JPEG. Beside only 0 and 1, white is no class.
         if may_be_white and _WHITE // 2 < classes.max() <= _WHITE and np.unique(classes)[-2:].tolist() != [1, _WHITE]:
-            return (classes > _WHITE // 2).astype(np.uint8)
+            if (gray := _gray_of_an_area(classes)) is None:
+                return (classes > _WHITE // 2).astype(np.uint8)
+            if output:
+                problem = f"{path} has an area of the gray value {gray} besides black and white"
+                raise DataError(DataProblem.UNFIT, f"{problem}. Save the model's two classes as 0 and 1, or 0 and 255")
         return classes
 
     def notes(self) -> Iterator[str]:
@@ -126,6 +136,16 @@ class Masks(Labeling):
         yield from note_files("skipped {} pictures without a mask", unlabeled)
         orphans = [masks[0][0] for key, masks in self._masks.items() if key not in keys]
         yield from note_files("ignored {} masks without a picture", orphans)
+
+
+def _gray_of_an_area(mask: Array) -> int | None:
+    """Return a shade between black and white that a pixel shares with all its neighbors. Edges have no such pixels."""
+    rows, columns = np.nonzero((mask > _MAX_NOISE) & (mask < mask.max() - _MAX_NOISE))
+    padded = np.pad(mask, 1, mode="edge")
+    for down, right in itertools.product(range(3), repeat=2):
+        is_equal = padded[rows + down, columns + right] == mask[rows, columns]
+        rows, columns = rows[is_equal], columns[is_equal]
+    return int(mask[rows[0], columns[0]]) if len(rows) else None
 
 
 def _mask_size(shape: tuple[int, ...], picture: Size) -> Size:

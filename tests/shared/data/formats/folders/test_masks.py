@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import Image, ImageFilter
 
 from fleetfed.sdk.data import datasets
 from fleetfed.shared.data.config import DataConfig
@@ -61,7 +61,12 @@ def test_mask_is_padded_like_its_picture(tmp_path):
 
 @pytest.mark.parametrize(
     ("mask", "message"),
-    [(np.dstack([MASK, 0 * MASK, 9 * MASK]), "has colors"), (np.array([[0, 1], [255, 1]], np.uint8), "label 255")],
+    [
+        (np.dstack([MASK, 0 * MASK, 9 * MASK]), "has colors"),
+        (np.array([[0, 1], [255, 1]], np.uint8), "label 255"),
+        (np.dstack([0 * MASK] * 3 + [255 * MASK]), "only in its transparency"),
+        (np.array([[0, 127], [255, 0]], np.uint8), "gray value 127"),
+    ],
 )
 def test_classes_of_a_mask_are_not_guessed(tmp_path, mask, message):
     with pytest.raises(DataError, match=message):
@@ -73,3 +78,9 @@ def test_picture_without_a_mask_is_counted_and_a_classifier_is_told_why(tmp_path
     assert "skipped 1 pictures without a mask" in read(tmp_path).notes[0]
     with pytest.raises(DataError, match="has masks, but model"):
         load(DataConfig(path=tmp_path), card())
+
+
+def test_soft_edges_are_no_class(tmp_path):
+    with Image.open(path := write(tmp_path, 255 * MASK) / "masks/a.png") as image:
+        image.filter(ImageFilter.GaussianBlur(2)).save(path)
+    assert read(tmp_path).y.tolist() == [MASK.tolist()]
