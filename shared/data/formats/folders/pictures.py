@@ -44,6 +44,12 @@ _MIN_HIGH_BYTE_OF_16_BIT_COLOR: Final = 64
 _MAX_16_BIT_VALUE: Final = 65_535
 _DECODER_VERSION: Final = 2
 """Increase it if a file gives other pixels, so that no cache returns the earlier ones."""
+_VERSIONS_BY_FIT: Final = {
+    Fit.STRETCH: _DECODER_VERSION,
+    Fit.CROP: (_DECODER_VERSION, "cropped"),
+    Fit.PAD: (_DECODER_VERSION, "padded"),
+}
+"""These are part of the keys in devices' caches, so another spelling makes every device decode its pictures again."""
 
 
 class Pictures:
@@ -78,7 +84,7 @@ class Pictures:
             self._shape = height, width, channels
         self._fit = targets.card.picture_fit if targets.card else Fit.STRETCH
         self.size = self._shape[1], self._shape[0]
-        version = _DECODER_VERSION, self._fit.value
+        version = _VERSIONS_BY_FIT[self._fit]
         self.form = self._shape, self._channels_first, self._has_high_bit_depth, self._is_preview, version
 
     def count(self, _: Path) -> int:

@@ -9,8 +9,10 @@ from PIL import ExifTags, Image, ImageOps
 
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats.folders import pictures
 from fleetfed.shared.errors import DataError
+from fleetfed.shared.model.pixels import Fit
 from tests.shared.data.examples import card, write_image
 
 RAMP = np.add.outer(np.arange(12) * 9, np.arange(16) * 10)
@@ -107,3 +109,8 @@ def test_picture_beyond_the_limit_is_skipped_by_its_header(folder, size, recwarn
     assert note.startswith(f"skipped 1 unusable of 4 examples, such as {folder}/large.png")
     assert "at most 65," in note
     assert not recwarn.list
+
+
+@pytest.mark.parametrize(("fit", "version"), [(Fit.STRETCH, 2), (Fit.CROP, (2, "cropped"))])
+def test_caches_of_the_previous_release_keep_their_keys(fit, version):
+    assert pictures.Pictures(DataConfig(), Targets(card(fit=fit)), []).form[-1] == version
