@@ -28,7 +28,7 @@ from fleetfed.sdk.simulation.rounds import SimulatedRounds
 from fleetfed.sdk.simulation.server import PlannedRound, SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.control.limits import limit_warnings
-from fleetfed.shared.data.splitting.places import PlacedArrays
+from fleetfed.shared.data.splitting.places import PlacedArrays, have_splits_or_copies
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.training.rehearsal import agreement_warnings
@@ -130,8 +130,7 @@ def _checkpoint_of(simulation: Simulation) -> Checkpoint | None:
     earlier_call = call | {"settings": fingerprint([{"optimizer": {"name": "fedavg"}} | tables, *other_settings])}
     places = [source.arrays.places for source in simulation.sources if isinstance(source.arrays, PlacedArrays)]
     # Releases before 0.5 divided recordings differently, and 0.5 knew neither an export's splits nor its copies.
-    is_export = any(not each["cut"].all() for each in places)
-    redivided = ("", "0.5.0") if is_export else ("",) if places else ()
+    redivided = ("", "0.5.0") if have_splits_or_copies(places) else ("",) if places else ()
     return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds, earlier_call, redivided)
 
 

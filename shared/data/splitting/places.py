@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -57,6 +58,16 @@ def declared_holdout(places: Array | None) -> Array | None:
     if places is None or places["held_out"].all() or not places["held_out"].any():
         return None
     return places["held_out"]
+
+
+def have_splits_or_copies(parts: Sequence[Array]) -> bool:
+    """Return whether the places of a source's parts come from an export's splits or copies.
+
+    Otherwise, a source has places only if something was cut into several rows.
+    """
+    return any(part["held_out"].any() for part in parts) or (
+        bool(parts) and not any(part["last"].any() for part in parts)
+    )
 
 
 def of_windows(last: Array, length: int, *, label: ArrayLike = 0, stretch: ArrayLike = 0) -> Array:
