@@ -29,28 +29,35 @@ def is_copy(name: str) -> bool:
     return _COPY_PATTERN.match(name) is not None
 
 
-def choose_copies(
-    entries: Iterable[Entry], folder: Folder, class_of: Callable[[Entry], str]
-) -> tuple[dict[Entry, Hashable], set[Entry]]:
-    """Return the group of each file that shares its name with others, and those of them that are not used.
+class Copies:
+    """The files of a folder that share their name with others of their class.
 
-    One file of each group stays. If the export says that it has made no copies, the files may be unrelated uploads, so
-    all stay. Either way, a group is on one side: it trains if any of its files does.
+    Attributes:
+        groups: the group of each such file.
+        unused: all but one file of each group. If the export says that it has made no copies, the files may be
+            unrelated uploads, so all are used. The same holds outside the training split, where it makes none.
     """
-    by_name = defaultdict(list)
-    for entry in entries:
-        if match := _COPY_PATTERN.match(entry[0].name):
-            by_name[class_of(entry), match[1]].append(entry)
-    groups = {key: group for key, group in by_name.items() if 1 < len(group) <= _MAX_COPIES}
-    if not groups:
-        return {}, set()
-    held_out = {entry for group in by_name.values() for entry in group if folder.is_held_out(entry[0])}
-    moved = {entry for group in groups.values() if not held_out.issuperset(group) for entry in group}
-    # If most of the held-out splits have trained, their rest is too small, so the usual draw replaces them.
-    is_void = 2 * len(held_out & moved) > len(held_out)
-    folder.declare((path for path, _, _ in (moved | held_out if is_void else moved)), Split.TRAINING)
-    unused = set() if _is_unaugmented(folder) else {entry for group in groups.values() for entry in sorted(group)[1:]}
-    return {entry: key for key, group in groups.items() for entry in group}, unused
+
+    def __init__(self, entries: Iterable[Entry], folder: Folder, class_of: Callable[[Entry], str]) -> None:
+        self._folder = folder
+        by_name = defaultdict(list)
+        for entry in entries:
+            if match := _COPY_PATTERN.match(entry[0].name):
+                by_name[class_of(entry), match[1]].append(entry)
+        groups = {key: group for key, group in by_name.items() if 1 < len(group) <= _MAX_COPIES}
+        self.groups: dict[Entry, Hashable] = {entry: key for key, group in groups.items() for entry in group}
+        self._held_out = {entry for group in by_name.values() for entry in group if folder.is_held_out(entry[0])}
+        training = [group for group in groups.values() if not self._held_out.issuperset(group)]
+        self._training = {entry for group in training for entry in group}
+        are_copies = training and not _is_unaugmented(folder)
+        self.unused = {entry for group in training for entry in sorted(group)[1:]} if are_copies else set()
+
+    def move_to_training(self) -> None:
+        """Change the folder's splits so that each group is on one side: it trains if any of its files does."""
+        # If most of the held-out splits have trained, their rest is too small, so the usual draw replaces them.
+        is_void = 2 * len(self._held_out & self._training) > len(self._held_out)
+        moved = self._training | self._held_out if is_void else self._training
+        self._folder.declare((path for path, _, _ in moved), Split.TRAINING)
 
 
 def _is_unaugmented(folder: Folder) -> bool:

@@ -7,6 +7,7 @@ import os
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -17,16 +18,23 @@ from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats import listing
 from fleetfed.shared.data.formats.csv_rows import LABEL_REMEDY
 from fleetfed.shared.data.formats.errors import data_errors
-from fleetfed.shared.data.formats.folders.folder import Folder, has_media, is_export, is_media, subdirectories
+from fleetfed.shared.data.formats.folders.folder import (
+    TABLE_SUFFIXES,
+    Folder,
+    has_media,
+    is_export,
+    is_media,
+    may_be_sorted,
+)
 from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeling, note_files
 from fleetfed.shared.data.formats.listing import Entry
 from fleetfed.shared.data.splitting.split_names import split_named
 from fleetfed.shared.data.text.lines import read_blocks
-from fleetfed.shared.data.text.numbers import DecimalMarks, DoubtError, is_gap, parse_number
+from fleetfed.shared.data.text.numbers import DecimalMarks, DoubtError, is_gap, parse_number, to_float
 from fleetfed.shared.data.text.table import TextTable, explain_missing
 from fleetfed.shared.errors import DataError, DataProblem
 
-_TABLE_SUFFIXES: Final = (".csv", ".tsv")
+_SPLIT_COLUMN: Final = "split"
 _MAX_PEEKED_TABLES: Final = 8
 _PEEKED_ROWS: Final = 5
 
@@ -37,10 +45,12 @@ def _open(path: Path, config: DataConfig) -> Iterator[TextTable]:
         yield TextTable(str(path), blocks, key=config.label_columns[0], needed=False)
 
 
-def _file_column(path: Path, config: DataConfig) -> int | None:
+def _file_column(path: Path, config: DataConfig, *, needs_labels: bool = False) -> int | None:
     """Return a table's first column that names pictures or recordings, if there is one."""
-    if path.suffix.lower() in _TABLE_SUFFIXES and os.path.isfile(path):
+    if path.suffix.lower() in TABLE_SUFFIXES and os.path.isfile(path):
         with suppress(DataError), _open(path, config) as table:
+            if needs_labels and all(table.column(name) is None for name in config.label_columns):
+                return None
             for _, cells in itertools.islice(table.rows(lambda _: None), _PEEKED_ROWS):
                 for column, cell in enumerate(cells):
                     if is_media(Path(cell.strip())):
@@ -48,20 +58,22 @@ def _file_column(path: Path, config: DataConfig) -> int | None:
     return None
 
 
-def _has_table(directory: Path, config: DataConfig) -> bool:
-    tables = [path for path in listing.peek(directory) if path.suffix.lower() in _TABLE_SUFFIXES]
-    return any(_file_column(path, config) is not None for path in tables[:_MAX_PEEKED_TABLES]) and has_media(directory)
+def _has_table(directory: Path, config: DataConfig, *, needs_labels: bool = False) -> bool:
+    tables = [path for path in listing.peek(directory) if path.suffix.lower() in TABLE_SUFFIXES]
+    columns = (_file_column(path, config, needs_labels=needs_labels) for path in tables[:_MAX_PEEKED_TABLES])
+    return any(column is not None for column in columns) and has_media(directory)
 
 
-def _may_be_sorted(directory: Path) -> bool:
-    """Return whether a directory's files may be sorted into classes or devices. A table is then only an index."""
-    paths = subdirectories(directory)
-    splits = [path for path in paths if split_named(path.name)]
-    return sum(map(has_media, set(paths) - set(splits))) > 1 or any(map(_may_be_sorted, splits))
+def _is_number(cell: str) -> bool:
+    try:
+        to_float(cell.replace(",", "."))
+    except ValueError:
+        return False
+    return True
 
 
 class ListedTargets(Labeling):
-    """The table has a column of file names, and the columns of the ``label`` setting."""
+    """The table has a column of file names, the columns of the ``label`` setting, and perhaps ``split``."""
 
     def __init__(self, folder: Folder, config: DataConfig, targets: Targets) -> None:
         super().__init__(folder, config, targets)
@@ -82,12 +94,14 @@ class ListedTargets(Labeling):
             self._problem = f"{table.where}: {explain_missing(missing[0], table.names, LABEL_REMEDY)}"
             return
         columns = [column for column in map(table.column, names) if column is not None]
+        split_column = table.column(_SPLIT_COLUMN)
         rows = []
         for _, cells in table.rows(lambda error: self._problems.append(str(error))):
             rows.append(tuple(cells[column].strip() for column in columns))
             if file := self.folder.locate(cells[file_column].strip(), path.parent):
                 self._rows[file][rows[-1]] = path
-                if split := split_named(path.stem):
+                listed = "" if split_column is None or split_column in columns else cells[split_column].strip()
+                if split := split_named(listed) or split_named(path.stem):
                     self.folder.declare([file], split)
             else:
                 self._missing.append(cells[file_column])
@@ -99,13 +113,21 @@ class ListedTargets(Labeling):
     @staticmethod
     def is_described(directory: Path) -> bool:
         """Return whether a directory has a table of its files, and these are not sorted into classes."""
-        return _has_table(directory, DataConfig()) and not _may_be_sorted(directory)
+        return _has_table(directory, DataConfig()) and not may_be_sorted(directory)
 
     @classmethod
     def matches(cls, directory: Path, config: DataConfig, targets: Targets) -> bool:
-        """Return whether a table is used. Beside directories of classes, the model or ``label`` must ask for it."""
-        is_wanted = config.label != DataConfig().label or not (targets.labels_are_classes or targets.names)
-        return is_export(directory, lambda path: _has_table(path, config) and (is_wanted or not _may_be_sorted(path)))
+        """Return whether a table is used. For classes, one without the label column is only an index.
+
+        Beside directories of classes, the model or ``label`` must also ask for it.
+        """
+        takes_classes = targets.labels_are_classes or bool(targets.names)
+        is_wanted = config.label != DataConfig().label or not takes_classes
+
+        def is_used(path: Path) -> bool:
+            return _has_table(path, config, needs_labels=takes_classes) and (is_wanted or not may_be_sorted(path))
+
+        return is_export(directory, is_used)
 
     def check(self) -> None:
         """Reject tables that label no file, or whose numbers have two meanings."""
@@ -129,12 +151,16 @@ class ListedTargets(Labeling):
         return entry, *self._rows[entry[0]]
 
     def class_name(self, entry: Entry) -> str:
-        """Return a file's only label, unless it is a number."""
+        """Return a file's only label, unless it is a number or a mark for a gap. A word such as ``none`` is a name."""
         cells = min(self._rows.get(entry[0], ()), default=())
-        with suppress(ValueError):
-            if len(cells) != 1 or is_gap(cells[0]) or parse_number(cells[0], ".") is not None:
-                return ""
-        return cells[0]
+        if len(cells) != 1 or _is_number(cells[0]):
+            return ""
+        is_word = cells[0].isalpha() and cells[0].upper() != "NA"
+        return cells[0] if not is_gap(cells[0]) or (is_word and not self._has_numbers) else ""
+
+    @cached_property
+    def _has_numbers(self) -> bool:
+        return any(_is_number(cell) for rows in self._rows.values() for cells in rows for cell in cells)
 
     def read(self, entry: Entry, decoder: Decoder) -> Label:
         """Return a class, or a number for each label column."""

@@ -20,7 +20,7 @@ from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats.cache import Cache, key_of
 from fleetfed.shared.data.formats.folders import sound
-from fleetfed.shared.data.formats.folders.copies import choose_copies
+from fleetfed.shared.data.formats.folders.copies import Copies
 from fleetfed.shared.data.formats.folders.folder import Folder, is_export, is_picture
 from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeling
 from fleetfed.shared.data.formats.folders.pictures import Pictures
@@ -30,6 +30,7 @@ from fleetfed.shared.data.formats.named_arrays import usable_batches
 from fleetfed.shared.data.intake import Intake, most_frequent
 from fleetfed.shared.data.splitting import places
 from fleetfed.shared.data.splitting.fingerprints import Fingerprints, of_records
+from fleetfed.shared.data.splitting.split_names import Split
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system import progress
@@ -64,10 +65,12 @@ class FolderFormat:
         return _Reader(self._open(path, intake.config, targets), intake).read()
 
     def read_fingerprints(self, config: DataConfig, path: Path) -> Fingerprints:
-        """Return a fingerprint of each labeled file, without decoding it."""
+        """Return a fingerprint of each labeled file, or of each file if there are no labels. None is decoded."""
         labeling = self._open(path, config, Targets())
-        _, unused = choose_copies(labeling.labeled, labeling.folder, labeling.class_name)
-        return of_records(labeling.record(entry) for entry in labeling.labeled if entry not in unused)
+        is_labeled = labeling.has_labels()
+        entries = labeling.labeled if is_labeled else labeling.media
+        unused = Copies(entries, labeling.folder, labeling.class_name).unused
+        return of_records(labeling.record(entry) if is_labeled else entry for entry in entries if entry not in unused)
 
     def class_names(self, config: DataConfig, path: Path) -> set[str]:
         """Return the classes of the files that each have one. Raise as `Labeling.check`."""
@@ -100,13 +103,16 @@ class _Reader:
         if not entries:
             message = f"{folder.directory} is a directory without images, audio files or an example store"
             raise DataError(DataProblem.MISSING, f"{message}. Add examples to it, or set data.path to a file")
-        self._groups, unused = choose_copies(entries, folder, labeling.class_name)
+        copies = Copies(entries, folder, labeling.class_name)
+        copies.move_to_training()
+        self._groups, unused = copies.groups, copies.unused
         self._entries = [entry for entry in entries if entry not in unused]
         self._group_sizes = Counter(map(self._groups.get, self._entries))
         if unused:
             intake.notes.append(f"left out {len(unused)} augmented copies of other pictures, such as {min(unused)[0]}")
         self._held_out = {entry for entry in self._entries if folder.is_held_out(entry[0])}
-        if len(self._held_out) == len(self._entries):
+        has_training_split = any(folder.split_of(path) is Split.TRAINING for path, _, _ in labeling.media)
+        if len(self._held_out) == len(self._entries) and not has_training_split:
             self._held_out.clear()
         self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")
         sample = _sample(folder.directory, self._entries)
@@ -120,6 +126,7 @@ class _Reader:
         examples = newest_first.take(slice(None, None, -1))
         if self._is_labeled or self._labeling.labeled is self._labeling.media:
             intake.notes += self._labeling.notes()
+        self._check_training_side(examples)
         assert examples.origins is not None
         if isinstance(self._decoder, Pictures):
             return examples
@@ -127,6 +134,22 @@ class _Reader:
         if clips is not None and examples.places is not None:
             clips["held_out"] = examples.places["held_out"]
         return examples if clips is None else replace(examples, places=clips)
+
+    def _check_training_side(self, examples: Examples) -> None:
+        """Reject an export of which only held-out examples are usable, because they would train."""
+        if not self._held_out or examples.places is None:
+            return
+        trains = ~examples.places["held_out"]
+        labels = examples.labels
+        if self._targets.card and labels is not None and labels.dtype.kind == "U":
+            known = [name for name in np.unique(labels).tolist() if name.isdecimal() or self._targets.knows(name)]
+            # If no class is known, fitting the labels gives the better message.
+            if known:
+                trains &= np.isin(labels, known)
+        if not trains.any():
+            problem = f"{self._folder.directory} has no usable example in its training split"
+            causes = "".join(f": {note}" for note in itertools.islice(self._intake.describe(len(examples)), 1))
+            raise DataError(DataProblem.UNFIT, f"{problem}{causes}. Add some, with labels of the model's classes")
 
     def _newest_first(self) -> Iterator[Examples]:
         """Yield the examples that fit in memory, and count the files that cannot be used."""

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,11 +10,12 @@ import pytest
 from fleetfed.models import zoo
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.additions import Additions
+from fleetfed.sdk.data.sources import partition
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import declared_part, load, split
-from fleetfed.shared.data.splitting.places import PLACE_DTYPE, PLACES_ARRAY_NAME
-from fleetfed.shared.errors import DataError
+from fleetfed.shared.data.splitting.places import PLACE_DTYPE, PLACES_ARRAY_NAME, have_splits_or_copies
+from fleetfed.shared.errors import ConfigError, DataError
 from tests.shared.data.examples import card, write_image
 from tests.shared.data.formats.folders.test_media import write_wav
 
@@ -194,3 +196,48 @@ def test_classes_that_are_all_named_like_splits_stop_and_name_no_model(tmp_path)
     with pytest.raises(DataError, match="named like splits"):
         load(DataConfig(path=tmp_path))
     assert not sources.name_classes(b"", card(classes=2), [tmp_path]).class_names
+
+
+def test_held_out_files_that_share_a_name_are_unrelated_uploads(tmp_path):
+    write_copies(tmp_path / "train", range(4))
+    write_copies(tmp_path / "valid", range(4, 10), 1, "image")
+    assert sides(tmp_path) == [list(range(4)), list(range(4, 10))]
+
+
+@pytest.mark.parametrize(("name", "is_corrupt"), [("bolt", True), ("washer", False)])
+def test_held_out_split_does_not_replace_an_unusable_training_split(tmp_path, name, is_corrupt):
+    write(tmp_path, "val/{label}/{number}.png", range(8))
+    write(tmp_path, f"train/{name}/0.png", [0])
+    if is_corrupt:
+        (tmp_path / f"train/{name}/0.png").write_text("torn")
+    with pytest.raises(DataError, match="no usable example in its training split"):
+        sides(tmp_path)
+
+
+@pytest.mark.parametrize("scheme", ["dirichlet", "shards", "iid"])
+def test_no_device_of_a_partition_trains_on_the_held_out_split(tmp_path, scheme):
+    write(tmp_path, "train/{label}/{number}.png", range(20))
+    write(tmp_path, "val/{label}/{number}.png", range(20, 80))
+    parts = partition(tmp_path, devices=10, by=scheme, model=SimpleNamespace(card=CARD)).values()
+    divided = [split(load(DataConfig(), CARD, arrays=part), holdout=0.2, seed=0) for part in parts]
+    training, held_out = (sorted(n for data in side for n in numbers(data)) for side in zip(*divided, strict=True))
+    assert (training, held_out) == (list(range(20)), list(range(20, 80)))
+    assert all(set(own.y) == set(other.y) for own, other in divided)
+
+
+def test_column_that_gives_a_device_only_held_out_pictures_is_rejected(tmp_path):
+    write(tmp_path, "train/{label}/{number}.png", range(2))
+    write(tmp_path, "val/{label}/{number}.png", range(2, 4))
+    with pytest.raises(ConfigError, match="only held-out examples"):
+        partition(tmp_path, by=list("abcd"), model=SimpleNamespace(card=CARD))
+
+
+def test_places_show_splits_and_copies_but_a_short_recording_is_neither(tmp_path):
+    def is_export(name, model_card):
+        return have_splits_or_copies([load(DataConfig(path=tmp_path / name), model_card).places])
+
+    for name, length in (("plain", 40), ("plain", 10), ("export/train", 40), ("export/test", 30)):
+        write_wav(tmp_path / name / f"bolt/{length}.wav", np.full(length, 100 * length))
+    sounds = card(classes=2, class_names=NAMES, shape=(10,))
+    write_copies(tmp_path / "copies", range(4))
+    assert [is_export("plain", sounds), is_export("export", sounds), is_export("copies", CARD)] == [False, True, True]

@@ -8,6 +8,8 @@ import pytest
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load, read_targets, split
+from fleetfed.shared.data.formats.folders.listed_targets import ListedTargets
+from fleetfed.shared.data.formats.folders.reader import FolderFormat
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import Output, Task
 from tests.shared.data.examples import card, write_image
@@ -72,3 +74,28 @@ def test_index_beside_directories_of_classes_is_not_used(tmp_path):
         write_image(tmp_path / f"{number}/{number}.png", np.full((2, 2), number, np.uint8))
     (tmp_path / "index.csv").write_text("file,label\n0.png,2\n")
     assert pairs(load(DataConfig(path=tmp_path), card())) == {0: 0, 1: 1}
+
+
+def test_index_without_labels_leaves_the_classes_and_the_fingerprints_to_the_files(tmp_path):
+    for number in range(2):
+        write_image(tmp_path / f"b/{number}.png", np.full((2, 2), number, np.uint8))
+    for directory in (tmp_path, tmp_path / "b"):
+        (directory / "captures.csv").write_text("file,time\n0.png,7\n")
+        origins = load(DataConfig(path=directory)).all_origins
+        assert (len(origins), origins.tolist()) == (2, sources.read_fingerprints(DataConfig(), directory).tolist())
+    assert pairs(load(DataConfig(path=tmp_path), card(class_names=("a", "b", "c")))) == {0: 1, 1: 1}
+    with pytest.raises(DataError, match=r"If captures\.csv has the classes, name their column in data\.label"):
+        load(DataConfig(path=tmp_path / "b"), card())
+
+
+def test_column_of_splits_decides_what_is_held_out(root):
+    (root / "log.csv").write_text("image,label,Split\n0.png,0,train\n1.png,1,val\n2.png,2,test\n3.png,0,\n")
+    sides = split(load(DataConfig(path=root), card()), holdout=0.2, seed=0)
+    assert list(map(pairs, sides)) == [{0: 0, 3: 0}, {1: 1, 2: 2}]
+
+
+@pytest.mark.parametrize(("labels", "names"), [("none off NA rust -", {"none", "off", "rust"}), ("0 1 None", set())])
+def test_word_for_a_gap_is_a_class_among_names(root, labels, names):
+    rows = (f"{number}.png,{label}\n" for number, label in enumerate(labels.split()))
+    (root / "log.csv").write_text("image,label\n" + "".join(rows))
+    assert FolderFormat(ListedTargets).class_names(DataConfig(), root) == names
