@@ -105,7 +105,13 @@ def _upgrade(
             waiting = ["--timeout=0"]
         return upgrade.run_join(options.upgrade_from.absolute(), [*only, *waiting])
 
-    outcomes = upgrade.upgrade(try_new, start_new, start_old)
+    try:
+        outcomes = upgrade.upgrade(try_new, start_new, start_old)
+    except BaseException:
+        for installation in installations:
+            if installation.service.is_staged:
+                installation.service.delete_staged()
+        raise
     systemd.enable_boot(replace=True)
     # A package's script saves the settings once its release is the one that boots.
     for installation in () if layout.is_packaged() else installations:
@@ -113,6 +119,9 @@ def _upgrade(
             installation.keep_settings()
             if not systemd.is_masked(installation.service):
                 systemd.start(installation.service, installation.table)
+                tried = outcomes[installation.service.name]
+                restarted = systemd.wait(installation.service, options.timeout)
+                outcomes[installation.service.name] = Outcome(tried.checks | restarted.checks, tried.note)
             installation.service.delete_staged()
     intact = {installation.service: outcomes[installation.service.name] for installation in installations}
     report(options, intact | broken)
