@@ -6,10 +6,8 @@ all other scripts, even in a copy opened from disk.
 
 from __future__ import annotations
 
-import base64
 import dataclasses
 import functools
-import hashlib
 import html
 import json
 import math
@@ -22,10 +20,11 @@ from fleetfed.sdk.client.dashboard.trouble import find_trouble
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.tables import to_table
+from fleetfed.shared.system import web_page
 
 _ASSETS_DIRECTORY: Final = Path(__file__).with_name("browser")
 _SCRIPT_FILES: Final = (
-    "element.js",
+    "tip.js",
     "words.js",
     "buttons.js",
     "now.js",
@@ -55,22 +54,7 @@ def render(data: str = _NO_DATA_JSON) -> str:
 
 @functools.cache
 def _empty_page() -> str:
-    style = (_ASSETS_DIRECTORY / "page.css").read_text()
-    script = '"use strict";\n' + "\n".join((_ASSETS_DIRECTORY / name).read_text() for name in _SCRIPT_FILES)
-    policy = (
-        f"default-src 'none'; script-src {_csp_hash(script)}; style-src {_csp_hash(style)}; connect-src 'self'; "
-        "img-src data:; base-uri 'none'; form-action 'none'"
-    )
-    page = (_ASSETS_DIRECTORY / "page.html").read_text()
-    return (
-        page.replace("<!-- policy -->", policy)
-        .replace("<!-- style -->", f"<style>{style}</style>")
-        .replace("<!-- script -->", f"<script>{script}</script>")
-    )
-
-
-def _csp_hash(text: str) -> str:
-    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
+    return web_page.assemble(_ASSETS_DIRECTORY, _SCRIPT_FILES)
 
 
 def content(view: View, *, now: Milliseconds) -> dict[str, object]:

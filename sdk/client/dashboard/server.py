@@ -51,6 +51,7 @@ from fleetfed.shared.control.access import controls_fleet
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, FleetFedError
+from fleetfed.shared.system.web_page import is_loopback_host
 from fleetfed.shared.wire.messages import Command
 
 DEFAULT_HOST: Final = "127.0.0.1"
@@ -68,7 +69,6 @@ ALLOWED_COMMANDS: Final = frozenset(
     }
 )
 """The commands of the page's buttons. Those that handle keys or files are available only on the command line."""
-_ALLOWED_HOST_NAMES: Final = frozenset({"127.0.0.1", "localhost", "[::1]"})
 _MAX_COMMAND_BYTES: Final = 16_384
 _MAX_HEADER_BYTES: Final = 1 << 16
 """The limit is high because a browser sends the cookies of every server that ever ran on this host."""
@@ -282,8 +282,7 @@ def _response(text: str, content_type: str, status: HTTPStatus = HTTPStatus.OK) 
 
 
 def _check_host(request: web.BaseRequest) -> None:
-    name, _, port = request.headers.get("host", "").rpartition(":")
-    if (name if port.isdecimal() else port) not in _ALLOWED_HOST_NAMES:
+    if not is_loopback_host(request.headers.get("host", "")):
         raise _Rejection(HTTPStatus.MISDIRECTED_REQUEST, "open the page at http://127.0.0.1")
 
 

@@ -1,4 +1,4 @@
-// Elements. What members of the fleet wrote becomes text, never markup.
+// Elements. What others wrote becomes text, never markup.
 
 const byId = (id) => document.getElementById(id);
 
@@ -38,17 +38,4 @@ const focusable = (container) => [...container.querySelectorAll("button, input, 
 /** Text in which commands stand between backticks. */
 function withCommands(text) {
   return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
-}
-
-/** Show lines beside an element or the mouse. */
-function showTip(lines, { left, top }) {
-  const tip = byId("tip");
-  tip.textContent = lines.filter(Boolean).join("\n");
-  tip.hidden = false;
-  tip.style.left = `${Math.max(8, Math.min(left + 14, innerWidth - tip.offsetWidth - 8))}px`;
-  tip.style.top = `${Math.max(8, top - tip.offsetHeight - 12)}px`;
-}
-
-function hideTip() {
-  byId("tip").hidden = true;
 }
