@@ -21,6 +21,7 @@ from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.fitting import box_rows
+from fleetfed.shared.data.fitting.offered import from_raw
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.data.splitting import places
 from fleetfed.shared.data.splitting.holdout import HELD_OUT, TRAINING
@@ -212,6 +213,21 @@ def _load_directory(
     return Partition(directory.name, tuple(training_parts), pool(held_out), "one file per device")
 
 
+def in_one_unit(parts: Sequence[Examples], card: ModelCard | None) -> list[Examples]:
+    """Scale the bytes of some sources if others have the model's values, so that they can be joined."""
+
+    def scaled(part: Examples) -> Examples:
+        assert card is not None
+        inputs = dict(part.inputs)
+        for index, (name, x) in enumerate(part.inputs.items()):
+            if x.dtype == np.uint8 and any(other.inputs[name].dtype != np.uint8 for other in parts):
+                inputs[name] = from_raw(x, card.inputs[index], name)
+        return replace(part, inputs=inputs)
+
+    has_dtypes = len({tuple(x.dtype for x in part.inputs.values()) for part in parts}) > 1
+    return list(map(scaled, parts) if card and card.inputs and has_dtypes else parts)
+
+
 def pool(parts: Sequence[Examples]) -> Examples:
     """Join the examples of several sources into a validation set, which needs no places."""
     weights = [part.w for part in parts if part.w is not None]
@@ -250,7 +266,7 @@ def _read_files(
         except ConfigError as error:
             errors.append(str(error))
     if not errors:
-        return parts
+        return in_one_unit(parts, card)
     if len(paths) == 1:
         raise ConfigError(errors[0])
     more = [f"and {len(errors) - _MAX_FILES_PER_ERROR} more"] if len(errors) > _MAX_FILES_PER_ERROR else []

@@ -39,6 +39,7 @@ class _CopyReading:
     encoding: str
     decimal: str
     zones: tuple[str, ...]
+    processing: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,11 +119,11 @@ def _read_sources(
     paths = device_files(source)
     if others := [name for name in paths if name not in devices]:
         notes.append(f"{source} has data for {first_names(others)}, but the fleet was created without them")
-    sources: dict[tuple[str, ...], Examples] = {
-        (name,): datasets.read_whole(path, card, reading, notes) for name, path in paths.items() if name in devices
-    }
+    names = [name for name in paths if name in devices]
     validation = validation_file(source)
-    return sources, datasets.read_whole(validation, card, reading, notes) if validation else None
+    files = filter(None, [*(paths[name] for name in names), validation])
+    parts = datasets.in_one_unit([datasets.read_whole(path, card, reading, notes) for path in files], card)
+    return {(name,): part for name, part in zip(names, parts, strict=False)}, parts[-1] if validation else None
 
 
 def _check_sizes(parts: Mapping[str, Examples], path: Path) -> None:

@@ -73,7 +73,8 @@ class Input:
             A forecaster subtracts the window's last row instead of the mean.
         pixels: the values of black and white in a picture, if ``range`` and ``scaling`` do not give them.
         infers_pixels: whether ``pixels`` comes from an imported file, and not from the user.
-        quantized_range: the range that an imported model's 8-bit picture input can hold; empty for other inputs.
+        quantized_range: the range that an imported file's quantized input can hold, or the 8-bit copy of a picture.
+        quantized_dtype: the dtype of the integers that the imported file takes for that range; empty for a copy.
         sample_rate: the samples per second of the sound that the input takes; 0 if it is unknown.
         fit: how pictures get the input's size, if not by the default of `ModelCard.picture_fit`.
     """
@@ -90,6 +91,7 @@ class Input:
     pixels: Pixels | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     infers_pixels: bool = field(default=False, metadata=codec.SPARSE)
     quantized_range: Annotated[tuple[float, ...], Length(0, 2)] = field(default=(), metadata=codec.SPARSE)
+    quantized_dtype: CardText = field(default="", metadata=codec.SPARSE)
     sample_rate: Annotated[int, Range(0, MAX_SAMPLE_RATE)] = field(default=0, metadata=codec.SPARSE)
     fit: Fit | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
 

@@ -213,6 +213,8 @@ def test_classifier_keeps_its_blends_and_its_store_keeps_its_limits(tmp_path):
     assert (set(counts), max(counts.values())) == (set(write_releases.CLASSES[1:]), most)
     store.extend(np.zeros((most + 1, 8, 8, 1)), ["zero"] * (most + 1))
     assert store.counts() == counts | {"zero": most}
+    assert store.label(store.offer(np.zeros((1, 8, 8, 1))), "zero")
+    assert store.counts() == counts | {"zero": most}
 
 
 @pytest.mark.long_cases

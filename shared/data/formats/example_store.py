@@ -33,8 +33,19 @@ SCHEMA_SQL: Final = f"""
 CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL);
 CREATE INDEX by_time ON examples (time);
 CREATE INDEX by_class ON examples (class);
-CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL);
-{CLOCK_SCHEMA_SQL}"""
+CREATE TABLE retention (
+    keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL,
+    sample_size INTEGER NOT NULL DEFAULT 100, sample_days REAL NOT NULL DEFAULT 30, sample_mib REAL NOT NULL DEFAULT 128
+);
+CREATE TABLE offers (
+    id INTEGER PRIMARY KEY AUTOINCREMENT, key TEXT NOT NULL UNIQUE, time REAL NOT NULL, rank REAL NOT NULL,
+    arrays BLOB NOT NULL, preview BLOB NOT NULL
+);
+CREATE TABLE labeled_offers (example INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, preview BLOB NOT NULL);
+{CLOCK_SCHEMA_SQL}{CLOCK_SCHEMA_SQL.replace("TABLE clock", "TABLE offers_clock")}"""
+"""``offers`` is the sample of an application's inputs. A device reads only ``examples``, to which a label adds one."""
+OFFERED_ARRAY_NAME: Final = "is_offered"
+"""An example with this array holds the tensors that an interpreter got, and not raw data."""
 LOCK_TIMEOUT_SECONDS: Final = 30.0
 """The longest wait for another process's transaction."""
 _DAY_SECONDS: Final = 86_400
@@ -49,8 +60,8 @@ class _Example(NamedTuple):
     arrays: dict[str, Array]
     record: tuple[int, float]
 
-    def shapes(self) -> dict[str, tuple[int, ...]]:
-        return {name: array.shape for name, array in self.arrays.items()}
+    def form(self) -> dict[str, object]:
+        return {name: (array.shape, array.dtype.char) for name, array in self.arrays.items()}
 
 
 def is_store(path: Path) -> bool:
@@ -127,10 +138,11 @@ def batches(directory: Path, intake: Intake) -> Iterator[Examples]:
                     batch_size = min(batch_size + 1, 1 + _READ_BATCH_BYTES // len(packed))
                 except ValueError:
                     intake.skip(corrupt_error)
-            for _, same_shape in itertools.groupby(examples, _Example.shapes):
-                yield _stack(list(same_shape))
+            for _, same_form in itertools.groupby(examples, _Example.form):
+                yield _stack(list(same_form))
     if not last_id:
-        raise DataError(DataProblem.MISSING, f"{directory} has no examples. Add some with Examples.add()")
+        remedy = "Label offered inputs with `fleetfed-device label`, or call Examples.add()"
+        raise DataError(DataProblem.MISSING, f"{directory} has no examples. {remedy}")
 
 
 def _stack(examples: list[_Example]) -> Examples:

@@ -86,15 +86,17 @@ class DatedRows:
         table: The table's name.
         time: The SQL expression for the time from which a row's age counts.
         correction: The column that takes a corrected time.
+        clock: The table that holds the clock. Each dated table needs its own.
     """
 
     table: str
     time: str
     correction: str
+    clock: str = "clock"
 
     def read_clock(self, db: sqlite3.Connection, now: float) -> RetentionClock:
         """Return the stored clock. A store without one trusts the time of its last row."""
-        stored = db.execute("SELECT believed, highest, ahead, behind FROM clock").fetchone()
+        stored = db.execute(f"SELECT believed, highest, ahead, behind FROM {self.clock}").fetchone()
         if stored is not None:
             return RetentionClock(*stored)
         last = db.execute(f"SELECT {self.time} FROM {self.table} ORDER BY id DESC LIMIT 1").fetchone()
@@ -106,14 +108,14 @@ class DatedRows:
 
         Rows written while the clock was behind would look expired. So their age counts from when it was corrected.
         """
-        (last_dated,) = db.execute("SELECT max(last_dated) FROM clock").fetchone()
+        (last_dated,) = db.execute(f"SELECT max(last_dated) FROM {self.clock}").fetchone()
         if clock.behind is not None and last_dated is None:
             (last_dated,) = db.execute(f"SELECT coalesce(max(id), 0) FROM {self.table}").fetchone()
         if clock.behind is None and last_dated is not None:
             db.execute(f"UPDATE {self.table} SET {self.correction} = ? WHERE id > ?", (now, last_dated))
             last_dated = None
         db.execute(
-            "REPLACE INTO clock (id, believed, highest, ahead, behind, last_dated) VALUES (1, ?, ?, ?, ?, ?)",
+            f"REPLACE INTO {self.clock} (id, believed, highest, ahead, behind, last_dated) VALUES (1, ?, ?, ?, ?, ?)",
             (*astuple(clock), last_dated),
         )
 
