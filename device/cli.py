@@ -1,4 +1,4 @@
-"""The command line ``fleetfed-device``: run a device, check its configuration, pause it, or show its status.
+"""The command line ``fleetfed-device``: run a device, check it, pause it, label its inputs, or show its status.
 
 Exit codes: 0 for success, 2 for an invalid configuration, 3 for a corrupt or unwritable state directory, and 1 for any
 other failure.
@@ -71,7 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = make_parser().parse_args(arguments)
     command: Command = options.command
     try:
-        if "config" in options and options.config is None:
+        if "config" in options and options.config is None and not getattr(options, "directory", None):
             options.config = _joined_settings()
             if command in (_check, _status) and not os.geteuid() and (layout.CONFIG_DIRECTORY / "device").is_dir():
                 _continue_in_sandbox(options, arguments)
@@ -211,11 +211,30 @@ def make_parser() -> argparse.ArgumentParser:
         "consent to taking part in rounds, and end a pause",
         "example: fleetfed-device resume --config device.toml",
     )
-    for command in (check, status, pause, resume):
+    label = add(
+        "label",
+        _label,
+        "serve a page on which a person labels this device's inputs",
+        "example: fleetfed-device label /srv/examples\n         fleetfed-device label --config device.toml",
+    )
+    label.add_argument(
+        "directory",
+        type=Path,
+        nargs="?",
+        help="the application's Examples, or a directory with .inbox (default: data.path)",
+    )
+    label.add_argument(
+        "--model",
+        type=Path,
+        metavar="PATH",
+        help="the release directory or built model file that names the classes (default: the device's)",
+    )
+    label.add_argument("--port", type=int, default=8790, help="port on 127.0.0.1; 0 picks a free one (default: 8790)")
+    for command in (check, status, pause, resume, label):
         command.add_argument(
             "--config", type=Path, metavar="FILE", help="path to device.toml (default: that of the joined device)"
         )
-    for command in (check, status):
+    for command in (check, status, label):
         command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
     add("tpm", _tpm, "print the TPM's public identity, for an invitation", "example: fleetfed-device tpm > d-7.tpm")
     renew = add("renew", _renew, "renew the device certificate", _RENEW_HELP_EPILOG)
@@ -333,6 +352,26 @@ def _print_trial(config: DeviceConfig, only_task: str | None) -> int:
             sys.stdout.flush()
             os.dup2(output.fileno(), 1)
         print(console.to_json(problems), file=output)
+    return 0
+
+
+def _label(options: argparse.Namespace) -> int:
+    from fleetfed.device import config
+    from fleetfed.device.labeling import command
+    from fleetfed.shared.data.config import DataConfig
+    from fleetfed.shared.system.state_directory import task_directory
+
+    if options.config is None:
+        # The application's user can read the release, but not the device's settings.
+        data, state = DataConfig(), task_directory(layout.STATE_DIRECTORY, options.task or "")
+    else:
+        reject_root(options.config.absolute().parent, f"use the settings in {options.config}")
+        (_, task), *others = _select_tasks(config.load(options.config), options.task).values()
+        if others:
+            raise ConfigError("the device has several tasks. Choose one with --task")
+        data, state = task.data, task.state
+    card = command.read_card(options.model) if options.model else command.card_of_device(state)
+    command.serve(replace(data, path=options.directory or data.path), card, options.port)
     return 0
 
 
