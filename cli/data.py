@@ -10,7 +10,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import control_options, operator_config
-from fleetfed.cli.data_options import column_options, text_options
+from fleetfed.cli.data_options import column_options, file_options
 from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.system import console
 
@@ -39,7 +39,7 @@ def data() -> None:
 )
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Use only devices with this label.")
 @column_options
-@text_options
+@file_options
 @control_options
 @output.json_option
 def describe(
@@ -51,6 +51,7 @@ def describe(
     ignore: tuple[str, ...],
     encoding: str,
     decimal: str | None,
+    processing: str,
     config: Path,
     timeout: float,
     as_json: bool,
@@ -65,11 +66,12 @@ def describe(
     from fleetfed.sdk.statistics import statistics
 
     given = {"label": list(label_columns), "ignore": list(ignore), "encoding": encoding, "decimal": decimal}
-    reading = {name: value for name, value in given.items() if value}
+    reading = {name: value for name, value in (given | {"processing": processing}).items() if value}
     if directory is None:
         if reading:
             raise click.UsageError(
-                "--encoding, --decimal, --label-column and --ignore need a DIRECTORY. Devices set them under [data]."
+                "--encoding, --decimal, --label-column, --ignore and --processing need a DIRECTORY. Devices set them "
+                "under [data]."
             )
         selected = parse_labels(labels)
         fleet = Fleet(operator_config(config), timeout=timeout)

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from fleetfed.cli.options import combined
+from fleetfed.shared.system.plugins import search_in, with_absolute_file
 
 encoding_option = click.option(
     "--encoding",
@@ -17,12 +18,20 @@ encoding_option = click.option(
     default="",
     help="Encoding of tables and logs without a byte order mark, such as windows-1252.  [default: utf-8]",
 )
+processing_option = click.option(
+    "--processing",
+    metavar="FILE.py:FUNCTION",
+    default="",
+    callback=lambda _context, _option, reference: with_absolute_file(reference),
+    help="Your application's preprocessing, as a function (x, y) -> (x, y) that gets all examples after reading.",
+)
 text_options = combined(
     encoding_option,
     click.option(
         "--decimal", type=click.Choice([".", ","]), help="Decimal mark, if a table does not show what 1,019 means."
     ),
 )
+file_options = combined(text_options, processing_option)
 zone_option = click.option(
     "--zone",
     "zones",
@@ -52,9 +61,10 @@ def with_reading(command: Callable[..., Any]) -> Callable[..., Any]:
     def run(**kwargs: Any) -> Any:
         from fleetfed.shared.data.config import DataConfig
 
-        settings = {
-            name: value for name in ("encoding", "decimal", "zones", "ignore") if (value := kwargs.pop(name, ""))
-        }
+        names = "encoding", "decimal", "zones", "ignore", "processing"
+        settings = {name: value for name in names if (value := kwargs.pop(name, ""))}
+        if "processing" in settings:
+            search_in(Path())
         if columns := kwargs.pop("label_columns", ()):
             settings["label"] = columns[0] if len(columns) == 1 else columns
         return command(reading=DataConfig(**settings), **kwargs)
@@ -62,7 +72,7 @@ def with_reading(command: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
-reading_options = combined(column_options, text_options, zone_option, with_reading)
+reading_options = combined(column_options, file_options, zone_option, with_reading)
 
 
 def partition_options(*, max_devices: int | None = None) -> Callable[[Any], Any]:

@@ -12,7 +12,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import control_options, operator_config
-from fleetfed.cli.data_options import text_options, with_reading
+from fleetfed.cli.data_options import file_options, with_reading
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
@@ -79,7 +79,7 @@ class _ExportInfo(TypedDict, total=False):
     type=click.Path(path_type=Path, exists=True),
     help="Representative examples in a device's data format, used to calibrate --int8 and to evaluate the export.",
 )
-@text_options
+@file_options
 @with_reading
 @click.option(
     "--keras", "source", default="", help="Export a Keras model by loading the trained weights into this Keras source."

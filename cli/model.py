@@ -12,7 +12,7 @@ import click
 
 from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options
-from fleetfed.cli.data_options import column_options, text_options, with_reading
+from fleetfed.cli.data_options import column_options, file_options, with_reading
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
 from fleetfed.cli.model_files import (
@@ -192,7 +192,7 @@ def _read_targets(data: Path | None, targets: Path | None, reading: DataConfig) 
 @_target_options
 @_import_options
 @column_options
-@text_options
+@file_options
 @with_reading
 @click.option(
     "--frozen",
@@ -378,7 +378,7 @@ def _require_keras(build_options: dict[str, Any], *, purpose: str) -> None:
 @_target_options
 @_import_options
 @column_options
-@text_options
+@file_options
 @with_reading
 @low_score_option
 @output.json_option

@@ -9,14 +9,15 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
 import click
 
-from fleetfed.cli.data_options import encoding_option
+from fleetfed.cli.data_options import encoding_option, processing_option
 from fleetfed.cli.model_files import batch_size_option, say, warn_of_size
 from fleetfed.cli.options import F, combined
-from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.config import DEFAULT_ENCODING, DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
 from fleetfed.shared.node.hub_client import DEFAULT_PORT
@@ -79,6 +80,7 @@ coordinator_options = combined(
     batch_size_option,
     click.option("--validation", type=EXISTING_FILE, help="Examples on which the coordinator evaluates every version."),
     encoding_option,
+    processing_option,
 )
 
 
@@ -95,22 +97,25 @@ def read_inputs(
     batch_size: int | None = None,
     device_data: Path | None = None,
     encoding: str = "",
+    processing: str = "",
 ) -> dict[str, bytes]:
     """Return a coordinator's files by name, the model first.
 
     ``device_data`` is the training data of a device on this machine. It is read only to warn of its scale.
-    A validation table in another ``encoding`` is converted to UTF-8.
+    A validation table in another ``encoding`` is converted to UTF-8. With ``processing``, the result has
+    the processed examples, so that no code travels.
 
     Raises:
         ConfigError: The model cannot be read or built.
     """
     from fleetfed.models.assembly.built import scaling_advice
     from fleetfed.models.loader import SourceKind, load_and_report, source_kind
+    from fleetfed.sdk.data.datasets import read_whole
     from fleetfed.sdk.data.sources import DataSource
     from fleetfed.sdk.models import targets_of
     from fleetfed.shared.data.dataset import complete_inputs
 
-    reading = DataConfig(encoding=encoding) if encoding else DataConfig()
+    reading = DataConfig(encoding=encoding or DEFAULT_ENCODING, processing=processing)
     data = None if validation is None else DataSource(replace(reading, path=validation))
     built = load_and_report(model, say, keeps_model=True, targets=lambda: targets_of(data), batch_size=batch_size)
     if data and source_kind(model) in (SourceKind.KERAS, SourceKind.ORDINARY_TFLITE):
@@ -122,7 +127,12 @@ def read_inputs(
     else:
         _warn_of_raw_data(model, built, [replace(reading, path=path) for path in (validation, device_data) if path])
     files = {f"model{built.card.suffix}": built.data, "model.card": built.card.encode()}
-    if validation is not None:
+    if validation is not None and processing:
+        with TemporaryDirectory() as directory:
+            processed = Path(directory, "validation.npz")
+            read_whole(validation, built.card, reading, []).save(processed)
+            files[processed.name] = processed.read_bytes()
+    elif validation is not None:
         suffixes = [suffix.lower() for suffix in validation.suffixes if suffix.lower() in DATA_SUFFIXES]
         files[f"validation{''.join(suffixes)}"] = _in_utf8(validation, encoding)
     return files

@@ -89,6 +89,7 @@ def init(
     batch_size: int | None,
     validation: Path | None,
     encoding: str,
+    processing: str,
     here: bool,
     data: Path | None,
     settings: Path | None,
@@ -126,6 +127,7 @@ def init(
         batch_size=batch_size,
         validation=validation,
         encoding=encoding,
+        processing=processing,
         directory=directory,
         key_settings=key_settings,
     )
@@ -155,7 +157,9 @@ def _report_setup(setup: LocalSetup, *, needs_rounds: bool) -> None:
 def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
     operator_file = require_new(fleet.operator_file(), "--dir")
     files = {name: require_new(out / f"{name}.invitation", "--out") for name in ("hub", "coordinator")}
-    inputs = read_inputs(fleet.model, fleet.validation, batch_size=fleet.batch_size, encoding=fleet.encoding)
+    inputs = read_inputs(
+        fleet.model, fleet.validation, batch_size=fleet.batch_size, encoding=fleet.encoding, processing=fleet.processing
+    )
     keyring = fleet.create_keys(operator_file.with_name("keys"), inputs)
     coordinator, _, *hub = keyring.members
     invitations.write_invitation(keyring, hub, files["hub"], now=unix_ms())

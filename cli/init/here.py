@@ -81,6 +81,7 @@ class LocalSetup:
                 batch_size=self.fleet.batch_size,
                 device_data=self.data,
                 encoding=self.fleet.encoding,
+                processing=self.fleet.processing,
             )
             keyring = resume.open_keys(self.fleet, inputs, joined_authority=authority)
         self._join_servers(keyring, inputs, joined)
@@ -129,6 +130,8 @@ class LocalSetup:
             options.append(f"--data={self.data}")
             if self.fleet.encoding:
                 options.append(f"--set=device.data.encoding={self.fleet.encoding}")
+        if self.fleet.processing:
+            options.append(f"--processing={self.fleet.processing}")
         self._join("" if has_joined else self._invite_device(keyring), *options)
 
     def _invite_device(self, keyring: Keyring) -> str:

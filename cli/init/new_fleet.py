@@ -25,7 +25,7 @@ class NewFleet:
     Attributes:
         hosts, port, broker: As for `invitations.issue_hub`.
         site: The site whose gateway runs on the hub; empty for none.
-        model, batch_size, validation, encoding: As for `read_inputs`.
+        model, batch_size, validation, encoding, processing: As for `read_inputs`.
         directory: Where ``keys/`` and ``operator.toml`` go; None for the user's configuration directory.
         key_settings: The values of `key_options`.
     """
@@ -41,6 +41,7 @@ class NewFleet:
     directory: Path | None
     key_settings: dict[str, Any]
     encoding: str = ""
+    processing: str = ""
 
     @property
     def hub_ports(self) -> dict[str, int]:

@@ -12,6 +12,7 @@ from typing import Final
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system.plugins import file_of
 
 _HIDDEN_DIRECTORIES: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - what ProtectHome and PrivateTmp hide
 _BLOB_STORE_ROOTS: Final = ("/srv", "/mnt", "/media")
@@ -74,9 +75,9 @@ def _data_paths(service: LocalService, settings: Table) -> list[Path]:
     paths = []
     for task in (settings, *settings.get("tasks", {}).values()):
         for table in ("data", "validation"):
-            source = task.get(table, {}).get("path")
-            if source:
-                paths.append(_normalized(service.directory / source))
+            data = task.get(table, {})
+            sources = data.get("path"), file_of(data.get("processing", ""))
+            paths += (_normalized(service.directory / source) for source in sources if source)
     return paths
 
 

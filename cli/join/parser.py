@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cli.join.services import SERVICE_KINDS
+from fleetfed.shared.system.plugins import with_absolute_file
 
 INVITATION_VARIABLE: Final = "FLEETFED_INVITATION"
 _DESCRIPTION: Final = """\
@@ -64,6 +65,14 @@ def make_parser() -> argparse.ArgumentParser:
     add("--json", action="store_true", help="print JSON")
     add = parser.add_argument_group("devices").add_argument
     add("--data", type=Path, metavar="PATH", help="the file or directory with the training data")
+    add(
+        "--processing",
+        type=lambda reference: f"device.data.processing={with_absolute_file(reference)}",
+        action="append",
+        dest="set",
+        metavar="FILE.py:FUNCTION",
+        help="the application's preprocessing, as a function (x, y) -> (x, y); the file must stay on this machine",
+    )
     add("--first-boot", action="store_true", help="prepare a disk image: each copy joins when it boots")
     add("--replace", action="store_true", help="get a new identity, after a revocation or on a copied disk")
     add("--hardware", default="", metavar="NAME", help="unique name of this board (default: from its serial number)")

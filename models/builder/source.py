@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import logging
 import re
-import sys
 import traceback
 import zipfile
 from pathlib import Path
@@ -47,8 +45,7 @@ def load(source: str, *, compiled: bool = True) -> Any:
             )
         raise ConfigError(f"model source {source!r} must be a .keras or .h5 file, module:function, or file.py:function")
     plugins.search_in(Path.cwd())
-    path, _, name = source.rpartition(":")
-    function = _function_of_file(Path(path), name) if path.endswith(".py") else plugins.load_function(source)
+    function = plugins.load_function(source)
     try:
         with quiet():
             return function()
@@ -131,27 +128,3 @@ def _keras_version(path: Path) -> str:
             version = file.attrs["keras_version"]
         return version.decode() if isinstance(version, bytes) else str(version)
     return ""
-
-
-def _function_of_file(path: Path, name: str) -> Any:
-    if not path.is_file():
-        raise ConfigError(f"model file {path} does not exist")
-    module_name = f"fleetfed_model_{path.stem}"
-    specification = importlib.util.spec_from_file_location(module_name, path)
-    assert specification is not None
-    assert specification.loader is not None
-    module = importlib.util.module_from_spec(specification)
-    # Keras finds the file's classes by their module's name. The file can import its neighbors, as a script can.
-    sys.modules[module_name] = module
-    sys.path.insert(0, str(path.parent.absolute()))
-    try:
-        specification.loader.exec_module(module)
-        function = getattr(module, name)
-    # The file is the user's own, so any exception must be reported to the user.
-    except Exception as error:
-        raise ConfigError(f"{path}:{name} cannot be imported: {type(error).__name__}: {error}") from error
-    finally:
-        sys.path.remove(str(path.parent.absolute()))
-    if not callable(function):
-        raise ConfigError(f"{path}:{name} is not a function")
-    return function

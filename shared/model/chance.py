@@ -60,7 +60,7 @@ def _causes_in_the_input(card: ModelCard) -> str:
     if any(model_input.pixel_rule for model_input in card.inputs):
         return (
             "The likely causes are a wrong pixel range (--input-range), a wrong class order (--label-file), or an "
-            "application that crops, uses BGR or computes features (data.processing)"
+            "application that crops, uses BGR or computes features (--processing)"
         )
     if any(model_input.dtype == INT32 for model_input in card.inputs):
         return (

@@ -151,13 +151,13 @@ def _reshape_to_model(x: Array, shape: tuple[int, ...], where: str) -> Array:
     actual_shape = x.shape[1:]
     size = math.prod(shape)
     if math.prod(actual_shape) == size:
-        remedy = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
+        remedy = "the axis order is ambiguous; reorder the axes in the file, or pass --processing (data.processing)"
     elif len(actual_shape) == 1 and actual_shape[0] > size:
         remedy = "if a column is not a model input (such as a timestamp or a row number), list it in `ignore`"
     elif len(actual_shape) == 1:
         remedy = "add the missing values to each example"
     else:
-        remedy = "crop or resample the examples in the file, or set a processing function"
+        remedy = "crop or resample the examples in the file, or pass --processing (data.processing)"
     raise DataError(
         DataProblem.UNFIT, f"{where}: examples have shape {actual_shape}, but the model expects {shape}; {remedy}"
     )

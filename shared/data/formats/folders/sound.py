@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 
@@ -14,6 +15,10 @@ from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.inputs_outputs import MAX_SAMPLE_RATE
 from fleetfed.shared.system import extras
+
+_MIN_CLIP_SECONDS: Final = 0.25
+"""An input without a sample rate that would hold less sound than this takes flattened features."""
+_MAX_CHANNELS: Final = 8
 
 
 def usual_rate(sample: list[Path]) -> int:
@@ -30,6 +35,18 @@ def _required_rate(config: DataConfig, card: ModelCard | None) -> int:
     if config.processing:
         return config.sample_rate or model_rate
     return model_rate or config.sample_rate
+
+
+def _check_takes_samples(card: ModelCard, clip: Shape, rate: int) -> None:
+    """Raise `DataError` if an input has the shape of features. A short clip counts only if ``rate`` is not 0."""
+    is_short = bool(clip) and card.has_strict_inputs and clip[0] < _MIN_CLIP_SECONDS * rate
+    if card.inputs and (is_short or not clip or clip[1] > _MAX_CHANNELS):
+        raise DataError(
+            DataProblem.UNFIT,
+            f"model {card.name} takes {' x '.join(map(str, card.input_shape))} values, which look like features such "
+            "as MFCCs, and not like a recording. Compute them as your application does, with --processing "
+            "FILE.py:FUNCTION (data.processing on a device). See docs/how-to/labels.md",
+        )
 
 
 def _header(path: Path) -> Shape:
@@ -64,7 +81,9 @@ class Sound:
         rate, frames, channels = most_frequent_header(_header, sample, 3)
         card = targets.card
         required_rate = _required_rate(config, card)
-        if card and card.has_strict_inputs and not required_rate:
+        if card and not config.processing and not config.shape:
+            _check_takes_samples(card, self._shape, 0 if required_rate else rate)
+        if card and card.has_strict_inputs and not required_rate and not config.processing:
             raise DataError(
                 DataProblem.UNFIT,
                 f"model {card.name} does not specify its sample rate. Most recordings have {rate} Hz. Build the "
@@ -72,7 +91,12 @@ class Sound:
             )
         self._rate = required_rate or rate
         self.notes: list[str] = []
-        if card and not required_rate:
+        if card and not required_rate and config.processing:
+            self.notes.append(
+                f"the processing function gets {rate} Hz, as most recordings have. Keep this rate on all devices, "
+                "which data.sample_rate enforces"
+            )
+        elif card and not required_rate:
             self.notes.append(
                 f"the model does not specify its sample rate, so that of most recordings is used: {rate} Hz. Keep this "
                 "rate on all devices, or build the model with --sample-rate"

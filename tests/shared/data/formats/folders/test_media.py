@@ -155,9 +155,22 @@ def test_recordings_must_have_the_rate_in_the_card(tmp_path: Path) -> None:
     assert len(load(resampling, model)) == 1
 
 
+@pytest.mark.parametrize("shape", [(1600,), (49, 40), (49, 10, 1)])
+def test_a_model_that_takes_features_gets_advice_on_processing(tmp_path, shape):
+    write_wav(tmp_path / "dog/a.wav", [9000] * 8000)
+    trained = replace(card(shape=shape, class_names=NAMES), has_strict_inputs=True, has_fixed_inputs=True)
+    with pytest.raises(DataError, match=r"features such as MFCCs.*--processing") as caught:
+        load(DataConfig(path=tmp_path), trained)
+    assert "--sample-rate" not in str(caught.value)
+    (tmp_path / "f.py").write_text(f"import numpy\ndef f(x, y): return numpy.resize(x, (len(x), *{shape})), y")
+    data = load(DataConfig(path=tmp_path, processing=f"{tmp_path}/f.py:f"), trained)
+    assert data.x.shape == (1, *shape)
+    assert "--sample-rate" not in " ".join(data.notes)
+
+
 def test_only_an_untrained_model_takes_its_rate_from_the_recordings(tmp_path: Path) -> None:
-    write_wav(tmp_path / "dog/a.wav", [9000] * 8)
-    config, earlier = DataConfig(path=tmp_path), card(shape=(4,), class_names=NAMES)
+    write_wav(tmp_path / "dog/a.wav", [9000] * 4000)
+    config, earlier = DataConfig(path=tmp_path), card(shape=(4000,), class_names=NAMES)
     assert "--sample-rate" in load(config, earlier).notes[0]
     assert complete_inputs(earlier, config) == earlier
     untrained = replace(earlier, has_strict_inputs=True)
