@@ -17,7 +17,8 @@ model.allocate_tensors()
 right = []
 for path in Path(sys.argv[2]).glob("*/*.png"):
     pixels = np.asarray(Image.open(path), np.int16) - 128
-    model.set_tensor(model.get_input_details()[0]["index"], pixels.astype(np.int8).reshape(1, 8, 8, 1))
+    x = pixels.astype(np.int8).reshape(1, 8, 8, 1)
+    model.set_tensor(model.get_input_details()[0]["index"], x)
     model.invoke()
     scores = model.get_tensor(model.get_output_details()[0]["index"])
     right.append(names[scores.argmax()] == path.parent.name)

@@ -36,3 +36,5 @@ rng = np.random.default_rng(0)
 for camera in range(5):
     for number in rng.choice(range(600 + camera, 1400, 5), LABELS_PER_CAMERA, replace=False):
         save(shifted[number], Path(f"cameras/camera-{camera + 1}", NAMES[labels[number]], f"{number}.png"))
+for number in range(600, 1400, 5):
+    save(shifted[number], Path("seen", NAMES[labels[number]], f"{number}.png"))

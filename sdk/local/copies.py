@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +22,7 @@ from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.names import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire.codec import SPARSE
 
 DEVICE_FILE_NAME: Final = "data.npz"
 VALIDATION_FILE_NAME: Final = "validation.npz"
@@ -39,7 +40,7 @@ class _CopyReading:
     encoding: str
     decimal: str
     zones: tuple[str, ...]
-    processing: str = ""
+    processing: str = field(default="", metadata=SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +60,7 @@ class _CopyRecord:
 
 def remember(directory: FleetDirectory, path: Path, reading: DataConfig, devices: Sequence[str]) -> None:
     """Record the source of the copies that these devices and the coordinator have now."""
-    settings = _CopyReading(**{field.name: getattr(reading, field.name) for field in fields(_CopyReading)})
+    settings = _CopyReading(**{each.name: getattr(reading, each.name) for each in fields(_CopyReading)})
     copies = _hashes(directory, [*devices, COORDINATOR_ID])
     _write_record(directory, _CopyRecord(path=path.absolute(), reading=settings, copies=copies))
 

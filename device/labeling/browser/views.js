@@ -23,7 +23,8 @@ function drawPicture({ width, height, bytes }) {
 /** Named channels may have different units, so each gets its own scale. */
 function drawPlot({ lines, names, wav }) {
   const range = (values) => [Math.min(...values), Math.max(...values)];
-  const common = range(lines.flat());
+  // Silence must not look loud.
+  const common = range([...lines.flat(), ...(wav ? [-0.25, 0.25] : [])]);
   const legend = [];
   const drawn = lines.map((line, index) => {
     const [low, high] = names.length ? range(line) : common;

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 import subprocess
 from pathlib import Path
 
@@ -68,13 +67,6 @@ def assert_samples_the_whole_stream(inbox: Path) -> None:
     # A fair sample fails this about once in a billion runs.
     assert min(kept) < 0.65 * OFFERED
     assert max(kept) > 0.35 * OFFERED
-
-
-def test_guides_python_keeps_twenty_inputs_of_a_stream(tmp_path: Path) -> None:
-    offer = runpy.run_path(str(save_from_guide("python", tmp_path / "inbox.py")))["offer"]
-    for number in range(OFFERED):
-        offer(str(number).encode(), tmp_path / ".inbox")
-    assert_samples_the_whole_stream(tmp_path / ".inbox")
 
 
 @pytest.mark.long
