@@ -17,7 +17,7 @@ from fleetfed.shared.data.readings.logs import log_times
 from fleetfed.shared.data.readings.logs.layout import (
     LABEL_KEYS,
     TIME_KEYS,
-    Layout,
+    ColumnRoles,
     best_matches,
     channel_name,
     split_unit,
@@ -61,7 +61,7 @@ class Hints:
     learn: float = 0
 
 
-def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> list[ChannelSource]:
+def choose_times(layouts: Sequence[ColumnRoles], hints: Hints, notes: list[str]) -> list[ChannelSource]:
     """Survey each file, and return its ``time`` and ``time_format``. One file's dates may decide for all files.
 
     Raises:
@@ -86,12 +86,12 @@ def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> l
     return [ChannelSource(time=columns[layout], time_format=formats[layout]) for layout in layouts]
 
 
-def _has_dotted_dates(layout: Layout, column: str) -> bool:
+def _has_dotted_dates(layout: ColumnRoles, column: str) -> bool:
     cells = layout.columns.get(column) or layout.columns.get(column.partition("+")[0], [])
     return any(re.match(r"\d\d?\.\d\d?\.", str(cell)) for cell in cells)
 
 
-def _time_column(layout: Layout, requested: str) -> str:
+def _time_column(layout: ColumnRoles, requested: str) -> str:
     if requested:
         parts = [requested] if requested in layout.columns else requested.split("+")
         column = "+".join(named_column(layout, part, "--time-column") for part in parts)
@@ -102,7 +102,7 @@ def _time_column(layout: Layout, requested: str) -> str:
     return layout.time
 
 
-def named_column(layout: Layout, name: str, option: str) -> str:
+def named_column(layout: ColumnRoles, name: str, option: str) -> str:
     """Return the column that an option names, or raise `ConfigError`."""
     matches = best_matches(name, layout.columns)
     if len(matches) != 1:
@@ -111,7 +111,7 @@ def named_column(layout: Layout, name: str, option: str) -> str:
     return matches[0]
 
 
-def choose_labels(layouts: Sequence[Layout], requested: str, notes: list[str]) -> list[str]:
+def choose_labels(layouts: Sequence[ColumnRoles], requested: str, notes: list[str]) -> list[str]:
     """Return each file's label column, or an empty string.
 
     Raises:
@@ -129,14 +129,14 @@ def choose_labels(layouts: Sequence[Layout], requested: str, notes: list[str]) -
     return labels
 
 
-def _only_flag_column(layout: Layout) -> str:
+def _only_flag_column(layout: ColumnRoles) -> str:
     """Return the only column that is named like a label and whose first rows hold only 0 or 1, or ""."""
     flags = [name for name, cells in layout.columns.items() if _is_label(name) and set(map(str, cells)) <= _FLAG_VALUES]
     return flags[0] if len(flags) == 1 else ""
 
 
 def find_sources(
-    layout: Layout, time: ChannelSource, label: str, hints: Hints, notes: list[str]
+    layout: ColumnRoles, time: ChannelSource, label: str, hints: Hints, notes: list[str]
 ) -> dict[str, ChannelSource]:
     """Return a `ChannelSource` for each measurement in a file, keyed by its column or tag.
 
@@ -178,7 +178,7 @@ def find_sources(
     return sources
 
 
-def _measurement_columns(layout: Layout, used_columns: set[str], hints: Hints, notes: list[str]) -> list[str]:
+def _measurement_columns(layout: ColumnRoles, used_columns: set[str], hints: Hints, notes: list[str]) -> list[str]:
     candidates = [column for column in layout.columns if column not in used_columns]
     requested = {column for name in hints.channels for column in best_matches(name, candidates)}
     unused = [
@@ -204,7 +204,7 @@ def _varies(column: str, fixed: list[str], combinations: list[dict[str, str]]) -
     return any(len(distinct) > 1 for distinct in values.values())
 
 
-def _machine_column(layout: Layout, senders: list[str], combinations: list[dict[str, str]]) -> str:
+def _machine_column(layout: ColumnRoles, senders: list[str], combinations: list[dict[str, str]]) -> str:
     # Skip columns that name the measured quantity. A "sensor..." column may still name the machine.
     excluded = TAG_KEYS if layout.tag else ("measurement",)
     candidates = [sender for sender in senders if key_of(sender) not in excluded or key_of(sender).startswith("sensor")]

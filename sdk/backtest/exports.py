@@ -20,7 +20,7 @@ from fleetfed.shared.data.formats import listing
 from fleetfed.shared.data.formats.errors import data_errors
 from fleetfed.shared.data.names import first_names
 from fleetfed.shared.data.readings.logs import SUFFIXES, complete_sources, log_times
-from fleetfed.shared.data.readings.logs.layout import Layout, split_unit
+from fleetfed.shared.data.readings.logs.layout import ColumnRoles, split_unit
 from fleetfed.shared.data.readings.logs.reader import LogReader, drop_ambiguous
 from fleetfed.shared.data.readings.logs.records import read_batches
 from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS_CHANNEL, Cause, Skipped
@@ -58,7 +58,7 @@ class Exports:
 
 @dataclass
 class _Log:
-    layout: Layout
+    layout: ColumnRoles
     label: str
     sources: dict[str, ChannelSource]
 
@@ -146,7 +146,7 @@ def _check_hints(hints: Hints, series: Series | None) -> None:
         raise ConfigError("the description sets the channels and the period. Edit it, and omit --channel and --period")
 
 
-def _open_logs(paths: Sequence[Path], config: DataConfig, notes: list[str]) -> list[Layout]:
+def _open_logs(paths: Sequence[Path], config: DataConfig, notes: list[str]) -> list[ColumnRoles]:
     log_files = []
     ignored = []
     for path in paths:
@@ -165,7 +165,7 @@ def _open_logs(paths: Sequence[Path], config: DataConfig, notes: list[str]) -> l
             else:
                 ignored.append(file.name)
     layouts = [
-        Layout(path, config)
+        ColumnRoles(path, config)
         for path in dict.fromkeys(log_file.parent.resolve() / log_file.name for log_file in log_files)
     ]
     ignored += [layout.path.name for layout in layouts if not layout.columns]
@@ -188,7 +188,7 @@ def _describe_numbers(logs: list[_Log]) -> list[str]:
 
 
 def _plan_reading(
-    layouts: list[Layout], hints: Hints, series: Series | None, config: DataConfig, notes: list[str]
+    layouts: list[ColumnRoles], hints: Hints, series: Series | None, config: DataConfig, notes: list[str]
 ) -> tuple[list[_Log], dict[str, str]]:
     """Return how to read each file, and the unit of each channel."""
     configured = _configured_sources(config, series, notes)
@@ -242,7 +242,7 @@ def _configured_sources(config: DataConfig, series: Series | None, notes: list[s
     return config.sensors.channels
 
 
-def _with_hints(source: ChannelSource, time_source: ChannelSource, hints: Hints, layout: Layout) -> ChannelSource:
+def _with_hints(source: ChannelSource, time_source: ChannelSource, hints: Hints, layout: ColumnRoles) -> ChannelSource:
     where = dict(source.where)
     if hints.machine_column and not source.has_wildcard:
         where.setdefault(columns.named_column(layout, hints.machine_column, "--machine-column"), "+")
@@ -327,7 +327,7 @@ def _describe_early_ends(machines: dict[str, Recording]) -> list[str]:
     return notes
 
 
-def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipped: Skipped) -> None:
+def _check_readings(machines: dict[str, dict[str, Array]], layout: ColumnRoles, skipped: Skipped) -> None:
     """Raise `ConfigError` if most of a channel's readings were skipped.
 
     A daylight saving change also makes readings ambiguous, but too few to trigger this error.

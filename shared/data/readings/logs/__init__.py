@@ -15,7 +15,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.formats import csv_rows, json_lines
 from fleetfed.shared.data.formats.errors import data_errors
 from fleetfed.shared.data.names import first_names
-from fleetfed.shared.data.readings.logs.layout import Layout, best_matches
+from fleetfed.shared.data.readings.logs.layout import ColumnRoles, best_matches
 from fleetfed.shared.data.readings.logs.progress import LogProgress
 from fleetfed.shared.data.readings.logs.reader import LogReader
 from fleetfed.shared.data.readings.logs.records import LogChangedError, Span, read_batches
@@ -40,7 +40,7 @@ def is_log(path: Path, config: DataConfig, card: ModelCard) -> bool:
     if not path.is_file():
         return False
     try:
-        layout = Layout(path, config)
+        layout = ColumnRoles(path, config)
     except DataError:
         return False
     lists = {name for name, cells in layout.columns.items() if cells and isinstance(cells[0], list)}
@@ -73,7 +73,7 @@ def _read_log(
     counts = Skipped()
     with data_errors(path):
         progress = LogProgress(path, config)
-        layout = Layout(path, config)
+        layout = ColumnRoles(path, config)
         if not (layout.columns and progress.whole.end):
             return {}
         sources = _timed_sources(layout, series)
@@ -112,7 +112,7 @@ def _read_log(
     return {name: Recording(machines[name], reader.stretches(name, series.period, classes)) for name in machines}
 
 
-def _timed_sources(layout: Layout, series: Series) -> dict[str, ChannelSource]:
+def _timed_sources(layout: ColumnRoles, series: Series) -> dict[str, ChannelSource]:
     """Return the configured source of each channel, with its time column."""
     configured = layout.config.sensors.channels if layout.config.sensors else {}
     sources = {name: configured.get(name, ChannelSource()) for name in series.names}
@@ -122,7 +122,7 @@ def _timed_sources(layout: Layout, series: Series) -> dict[str, ChannelSource]:
     return {name: replace(source, time=source.time or layout.time) for name, source in sources.items()}
 
 
-def _plan_reader(layout: Layout, timed: dict[str, ChannelSource], series: Series, skipped: Skipped) -> LogReader:
+def _plan_reader(layout: ColumnRoles, timed: dict[str, ChannelSource], series: Series, skipped: Skipped) -> LogReader:
     config = layout.config
     format_of = functools.cache(layout.time_format)
     sources = {
@@ -141,7 +141,7 @@ def _plan_reader(layout: Layout, timed: dict[str, ChannelSource], series: Series
     )
 
 
-def complete_sources(configured: Mapping[str, ChannelSource], layout: Layout) -> dict[str, ChannelSource]:
+def complete_sources(configured: Mapping[str, ChannelSource], layout: ColumnRoles) -> dict[str, ChannelSource]:
     """Fill in each channel's ``field``, ``where`` and ``time`` from the names of the columns, and the surveyed tags.
 
     Raises:
@@ -160,7 +160,7 @@ def complete_sources(configured: Mapping[str, ChannelSource], layout: Layout) ->
     return sources
 
 
-def _only_match(name: str, candidates: list[str], layout: Layout) -> str:
+def _only_match(name: str, candidates: list[str], layout: ColumnRoles) -> str:
     matches = best_matches(name, candidates)
     if len(matches) > 1:
         problem = f"{layout.path}: {first_names(matches)} all fit the channel {name}"

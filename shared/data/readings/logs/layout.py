@@ -70,7 +70,7 @@ def text_at(record: Record, column: str) -> str:
         return ""
 
 
-class Layout:
+class ColumnRoles:
     """The roles of a log's columns. If no column has a role, that attribute is an empty string.
 
     Attributes:

@@ -15,7 +15,7 @@ import numpy as np
 from fleetfed.shared.data.names import find_name, name_key
 from fleetfed.shared.data.readings import payloads, selection
 from fleetfed.shared.data.readings.logs import log_times, log_units
-from fleetfed.shared.data.readings.logs.layout import Layout, text_at
+from fleetfed.shared.data.readings.logs.layout import ColumnRoles, text_at
 from fleetfed.shared.data.readings.logs.records import Batch, Record
 from fleetfed.shared.data.readings.payloads import LABELS_CHANNEL, Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Stretch
@@ -103,7 +103,7 @@ class LogReader:
 
     def __init__(
         self,
-        layout: Layout,
+        layout: ColumnRoles,
         sources: Mapping[str, ChannelSource],
         skipped: Skipped,
         *,

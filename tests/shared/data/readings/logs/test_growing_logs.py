@@ -173,15 +173,15 @@ def test_commas_at_the_end_of_later_rows_cost_nothing(config, plain: int) -> Non
 
 @pytest.mark.parametrize("meanwhile", [lines(0, 20), lines(0, 40, "2.5")], ids=["shorter", "other"])
 def test_log_that_is_rewritten_between_two_passes_is_read_again(config, monkeypatch, meanwhile: str) -> None:
-    whole, survey = HEADER + lines(0, 40), layout.Layout.survey
+    whole, survey = HEADER + lines(0, 40), layout.ColumnRoles.survey
 
     def interrupted(*arguments: Any) -> None:
-        monkeypatch.setattr(layout.Layout, "survey", survey)
+        monkeypatch.setattr(layout.ColumnRoles, "survey", survey)
         survey(*arguments)
         config.path.write_text(HEADER + meanwhile)
 
     config.path.write_text(whole)
-    monkeypatch.setattr(layout.Layout, "survey", interrupted)
+    monkeypatch.setattr(layout.ColumnRoles, "survey", interrupted)
     assert read(config) == read_afresh(config)
     config.path.write_text(whole + lines(40, 1))
     assert read(config) == read_afresh(config)
