@@ -6,8 +6,6 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Final
 
-import click
-
 from fleetfed.cloud_coordinator.authority.keys.issued import IssuedIdentity
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.network import Network
@@ -38,8 +36,8 @@ def check_upstream(site: str, upstream: str, gateways: Mapping[str, IssuedIdenti
             raise ConfigError(f"the upstream site {upstream} is below {site}. Choose another, or move it first")
 
 
-def check_site_address(keyring: Keyring, site: str, upstream: str, address: Address) -> None:
-    """Check that the address of a site's broker is not another server's.
+def check_site_address(keyring: Keyring, site: str, upstream: str, address: Address) -> list[str]:
+    """Check that the address of a site's broker is not another server's, and return any warnings.
 
     Sites on separate networks can have the same local address. That gets a warning, unless one reports to the other.
 
@@ -55,13 +53,15 @@ def check_site_address(keyring: Keyring, site: str, upstream: str, address: Addr
         if member.role is MemberRole.GATEWAY and member.upstream == site and not member.revoked
     ]
     connected_sites = {CLOUD_SITE, upstream, *children}
+    warnings = []
     for other in _sites_at(keyring, network, address):
         if other == site:
             continue
         owner = "the hub's broker" if other == CLOUD_SITE else f"the broker of {other}"
         if other in connected_sites or not _is_local(address[0]):
             raise _taken_error(address, owner, "--broker")
-        click.echo(f"Warning: {owner} has the same address. That works only on separate networks.", err=True)
+        warnings.append(f"{owner} has the same address. That works only on separate networks.")
+    return warnings
 
 
 def check_hub_addresses(keyring: Keyring, enroller: Address, broker: Address) -> None:

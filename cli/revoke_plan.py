@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fleetfed.cli.options import operator_of_fleet
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.issued import IssuedIdentity
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
@@ -34,7 +33,7 @@ class RevocationPlan:
 
     Attributes:
         names: The IDs, serial numbers and labels that were asked for.
-        operator: ``operator.toml``; None if nothing is sent.
+        operator: The ``operator.toml`` of this fleet; None if nothing is sent.
         hub: The hub that ``operator`` names, if any.
         active: The list that the fleet uses; None if there is none, or if the coordinator did not answer.
         entries, by_id: The ``names`` and the ``devices`` for `Keyring.revoke`.
@@ -67,7 +66,7 @@ def plan_revocation(
     Args:
         keyring: The key directory.
         names: IDs, serial numbers, and labels of invitations.
-        operator: ``operator.toml``; None to ask neither the hub nor the coordinator.
+        operator: The ``operator.toml`` of this fleet; None to ask neither the hub nor the coordinator.
         with_devices: Whether an invitation's devices are revoked with it. Otherwise the hub only cancels it.
         unlisted: Whether devices are revoked without asking the hub, which would detect a mistyped ID.
 
@@ -76,7 +75,6 @@ def plan_revocation(
         NoAnswerError: The hub did not answer, and is needed for a name.
         StorageError: A file in the key directory is corrupt.
     """
-    operator = operator_of_fleet(operator, keyring.fleet)
     hub = Hub.find(operator)
     member_ids = {member.id for member in keyring.members}
     entries = []
