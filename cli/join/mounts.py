@@ -72,7 +72,7 @@ def writable_paths(service: LocalService, settings: Table) -> list[Path]:
 
 
 def _data_paths(service: LocalService, settings: Table) -> list[Path]:
-    paths = []
+    paths: list[Path] = []
     for task in (settings, *settings.get("tasks", {}).values()):
         for table in ("data", "validation"):
             data = task.get(table, {})

@@ -50,7 +50,8 @@ class Store:
             query = "SELECT coalesce(key, id), class FROM examples LEFT JOIN labeled_offers ON example = id"
             oldest = example_store.oldest_kept(connection)
             labeled = connection.execute(f"{query} WHERE +time >= ? ORDER BY id DESC", (oldest,)).fetchall()
-        yield from ((place, None) for place in (*(offer.key for offer in waiting), *inbox_files(self._path)))
+        yield from ((offer.key, None) for offer in waiting)
+        yield from ((path, None) for path in inbox_files(self._path))
         targets = Targets(self._card)
         for place, label in labeled:
             with suppress(ValueError):
