@@ -40,5 +40,7 @@ def check_file(path: Path) -> None:
     # Reading a pipe would block this process until another one writes into it.
     if path.exists() and not path.is_file():
         raise DataError(DataProblem.MISSING, f"{path} is not a regular file. To use it, {USE_FUNCTION_REMEDY}")
+    if path.suffix.lower() in (".yaml", ".yml"):
+        raise DataError(DataProblem.UNREADABLE, f"{path} only describes an export. Use its directory, {path.parent}")
     if not head_of(path):
         raise DataError(DataProblem.MISSING, f"{path}: the file is empty; add examples to it")

@@ -101,7 +101,7 @@ def find_header(where: str, lines: Iterable[tuple[int, str]], key: str, *, neede
         raise ConfigError(
             f"{where}: the rows have {len(row.names)} values, separated by {row.separator!r}, but the header in line "
             f"{best.line} has {len(best.names)} names, separated by {best.separator!r}. Use one separator, and name "
-            "every column. If the values have decimal commas, quote them or use another "
+            "every column (in R: row.names=FALSE). If the values have decimal commas, quote them or use another "
             "separator"
         )
     above = [header for header in candidates if header.line < best.line and not header.is_comment]

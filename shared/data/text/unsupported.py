@@ -12,7 +12,8 @@ USE_FUNCTION_REMEDY: Final = (
 )
 DATA_REMEDY: Final = (
     "Use a CSV, JSON Lines, Parquet, .npz, .npy or IDX file, which only gzip may compress, or a directory of images or "
-    f"audio with a subdirectory for each class. Otherwise, {USE_FUNCTION_REMEDY}"
+    "audio with a subdirectory for each class. Unzip an archive, and save a spreadsheet as CSV. "
+    f"Otherwise, {USE_FUNCTION_REMEDY}"
 )
 _BINARY_PATTERN: Final = re.compile(r"[^\n]*?[\0-\x08\x0e-\x1a\x1c-\x1f]|[^,;\t|]{0,200}?[\0-\x08\x0e-\x1a]")
 _DOCUMENT_PATTERN: Final = re.compile(r'\s*(\{\s*"|\[\s*([\[{"]|[-\d.]+\s*,)|<[?!]|<html)')

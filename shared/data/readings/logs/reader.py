@@ -15,7 +15,7 @@ import numpy as np
 from fleetfed.shared.data.names import find_name, name_key
 from fleetfed.shared.data.readings import payloads, selection
 from fleetfed.shared.data.readings.logs import log_times, log_units
-from fleetfed.shared.data.readings.logs.layout import ColumnRoles, text_at
+from fleetfed.shared.data.readings.logs.layout import ColumnRoles, split_unit, text_at
 from fleetfed.shared.data.readings.logs.records import Batch, Record
 from fleetfed.shared.data.readings.payloads import LABELS_CHANNEL, Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Stretch
@@ -131,6 +131,8 @@ class LogReader:
         self._channel_bytes = math.inf
         named = sorted({*values, *(key for source in sources.values() for key in source.where)})
         check_distinct(layout.path, named, layout.headings)
+        for name in sources.keys() & self._channels.keys():
+            _check_unit(layout, sources[name], self._channels[name])
         self.notes = [f"{layout.path}: {note}" for note in note_undecodable(named)]
         self._marks = {name: layout.marks.of(source.field) for name, source in sources.items()}
         self._zones = layout.config.zone_offsets
@@ -417,3 +419,14 @@ def drop_ambiguous(readings: Array, name: str, skipped: Skipped) -> Array:
         skipped[name, Cause.AMBIGUOUS] += int(is_ambiguous.sum())
     unique: Array = readings[~is_repeated & ~is_ambiguous]
     return unique
+
+
+def _check_unit(layout: ColumnRoles, source: ChannelSource, channel: Channel) -> None:
+    """Raise `DataError` if a heading names another unit than the model's, and no setting says how to read it."""
+    is_configured = source.unit or (source.scale, source.offset) != (1, 0)
+    if not is_configured and log_units.contradicts(split_unit(source.field)[1], channel.unit):
+        raise DataError(
+            DataProblem.UNFIT,
+            f'{layout.path} has the column {source.field!r}, but the model takes {channel.name} in "{channel.unit}". '
+            f"Convert it with `scale` and `offset` in data.sensors.channels.{channel.name}, and set its `unit`",
+        )
