@@ -30,7 +30,7 @@ def _fields(record, names):
 
 
 def _examples(path):
-    batches = [batch.arrays for batch in example_store.batches(path.parent, Intake(DataConfig(), "examples"))]
+    batches = [batch.inputs for batch in example_store.batches(path.parent, Intake(DataConfig(), "examples"))]
     inputs = [x.ravel().tolist() for batch in batches for x in batch["x"]]
     return {"inputs": _summary(inputs), "labels": [y for batch in batches for y in batch["y"].tolist()]}
 
