@@ -34,12 +34,13 @@ def open_database(
     version: int,
     pragmas: Sequence[str] = (),
     timeout: float = 5.0,
+    write_ahead_log: bool = True,
     prepare: Callable[[sqlite3.Connection], object] = lambda _: None,
 ) -> sqlite3.Connection:
     """Open or create a database that only its owner can read.
 
-    The connection is in WAL mode, starts no transaction implicitly, and may be used by one thread at a time. Commits
-    are on disk when they return, unless ``pragmas`` lowers ``synchronous``.
+    The connection starts no transaction implicitly, and may be used by one thread at a time. Commits are on disk when
+    they return, unless ``pragmas`` lowers ``synchronous``.
 
     Args:
         path: The database file.
@@ -48,6 +49,7 @@ def open_database(
             still use the file.
         pragmas: Further settings, such as ``"secure_delete = ON"``.
         timeout: Seconds to wait for another process that is writing.
+        write_ahead_log: Whether to use WAL mode. Otherwise, the file has a rollback journal.
         prepare: Called last with the connection, for further checks. Its errors are also raised as `StorageError`.
 
     Raises:
@@ -58,9 +60,14 @@ def open_database(
             _create_private(path)
             connection = sqlite3.connect(path, timeout=timeout, isolation_level=None, check_same_thread=False)
             cleanup.callback(connection.close)
-            # WAL mode comes last, because it fixes the page size of a new file.
-            for pragma in ("synchronous = FULL", *pragmas, "journal_mode = WAL"):
+            # Deleting a rollback journal is what commits a transaction, and only EXTRA syncs that deletion.
+            for pragma in (f"synchronous = {'FULL' if write_ahead_log else 'EXTRA'}", *pragmas):
                 connection.execute(f"PRAGMA {pragma}")
+            # WAL mode comes last, because it fixes the page size of a new file.
+            if write_ahead_log:
+                connection.execute("PRAGMA journal_mode = WAL")
+            else:
+                _leave_wal_mode(connection)
             check_integrity(connection, path)
             with transaction(connection):
                 (stored_version,) = connection.execute("PRAGMA user_version").fetchone()
@@ -74,6 +81,15 @@ def open_database(
             raise database_error(error, path) from error
         cleanup.pop_all()
     return connection
+
+
+def _leave_wal_mode(connection: sqlite3.Connection) -> None:
+    """Convert a file in WAL mode. While another connection has it open, the file stays usable as it is."""
+    try:
+        connection.execute("PRAGMA journal_mode = DELETE")
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+            raise
 
 
 def check_integrity(connection: sqlite3.Connection, path: Path) -> None:

@@ -3,6 +3,9 @@
 One transaction spends a token and stores the certificate and the answer. After a crash, either nothing has changed, or
 repeating the request returns the stored answer. Several processes may use one registry; each write sees all earlier
 ones.
+
+The file has a rollback journal. In WAL mode, SQLite before 3.51.3 can corrupt a file that two processes write at once,
+and Debian 12 has 3.40.
 """
 
 from __future__ import annotations
@@ -188,7 +191,12 @@ class EnrollmentStore:
         self._path = path
         try:
             self._db = open_database(
-                path, schema=_SCHEMA_SQL, version=_SCHEMA_VERSION, timeout=30.0, pragmas=("secure_delete = ON",)
+                path,
+                schema=_SCHEMA_SQL,
+                version=_SCHEMA_VERSION,
+                timeout=30.0,
+                pragmas=("secure_delete = ON",),
+                write_ahead_log=False,
             )
         except WrongSchemaError as error:
             raise StorageError(
@@ -300,7 +308,10 @@ class EnrollmentStore:
         return self._db.execute("UPDATE device SET name = '' WHERE id = ? AND name != ''", (id,)).rowcount > 0
 
     def erase_deleted(self) -> None:
-        """Empty the write-ahead log, which still has deleted values. Call this outside a transaction."""
+        """Empty the write-ahead log, which still has deleted values. Call this outside a transaction.
+
+        There is such a log only while a process of an older release, which uses WAL mode, shares the file.
+        """
         self._rows("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def update_admission(self, device: Device) -> None:
