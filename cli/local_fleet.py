@@ -59,7 +59,7 @@ def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **fields: An
     """Create a fleet, train it, and print its report; return the exit code.
 
     Args:
-        next_steps: printed after the summary.
+        next_steps: printed with the summary.
         keep: leave the fleet running after the report.
         as_json: print the report as JSON.
         fields: the fields of `fleetfed.sdk.local.run.Options`. None selects a field's default.
@@ -73,6 +73,8 @@ def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **fields: An
         names = tuple(device_files(Path(data)))
         fields |= {"devices": len(names), "names": names}
     options = Options(**{name: value for name, value in fields.items() if value is not None})
+
+    summary = quickstart_summary if options.lasting else demo_summary
 
     def show(report: Report) -> None:
         if as_json:
@@ -93,19 +95,32 @@ def run(fleet: Callable[[Screen], Coroutine[Any, Any, None]], directory: Path, *
     return 0
 
 
-def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list[str]:
-    """Return the lines that summarize a run: its verdict, then its costs, and last the next steps."""
-    from fleetfed.sdk.local.ending import describe_result
+def demo_summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list[str]:
+    """Return the lines that end a demo: its verdict, then its costs, and last the next steps."""
+    return [
+        *_result_lines(report, directory),
+        *_run_lines(report),
+        *_cost_lines(report),
+        *_report_lines(report, directory, next_steps),
+    ]
 
+
+def quickstart_summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list[str]:
+    """Return the lines that end a run with the user's model. Its verdict and its file come last, and stay in view."""
+    return [*_run_lines(report), *_report_lines(report, directory, next_steps), *_result_lines(report, directory)]
+
+
+def _result_lines(report: Report, directory: Path) -> list[str]:
+    from fleetfed.sdk.local.ending import describe_file, describe_result
+
+    device = directory / min(report.device_model_sha256)
+    return ["", *describe_result(report.original, report.release_notes), *describe_file(device)]
+
+
+def _run_lines(report: Report) -> list[str]:
     counts = ", ".join(f"{reason} {count}" for reason, count in sorted(report.rejected.items()))
     has_class_baseline = report.baseline_score is not None and report.metric is Metric.ACCURACY
-    float32 = 4 * report.parameters
-    release_directory = directory / min(report.device_model_sha256) / "state" / "release"
-    width = max((len(step) for step, _ in next_steps), default=0)
     return [
-        "",
-        *describe_result(report.original, report.release_notes),
-        *_release_lines(release_directory),
         "",
         f"Trained for {report.rounds} rounds in {report.seconds:.1f} s. "
         f"A round took {report.seconds_per_round_median:.2f} s, "
@@ -114,6 +129,12 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         *([f"Rejected messages: {counts}."] if counts else []),
         f"All {report.devices} devices have the latest version for training (SHA-256 {report.model_sha256[:16]}).",
         report.who_learned_what,
+    ]
+
+
+def _cost_lines(report: Report) -> list[str]:
+    float32 = 4 * report.parameters
+    return [
         "",
         f"  {'':<28}{'FleetFed':>12}{'float32':>12}{'ratio':>8}",
         _comparison_line("one update", report.update_bytes_mean, float32),
@@ -121,6 +142,12 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         _comparison_line("total upload, on the wire", report.wire_bytes_up, report.float32_bytes_up),
         _comparison_line("total download", report.wire_bytes_down, report.float32_bytes_down),
         *([_SENT_WHOLE_NOTE] if float32 <= report.update_budget_bytes else []),
+    ]
+
+
+def _report_lines(report: Report, directory: Path, next_steps: Sequence[Step]) -> list[str]:
+    width = max((len(step) for step, _ in next_steps), default=0)
+    return [
         "",
         *([str(report.comparison), f"Plot: {directory / 'comparison.png'}", ""] if report.comparison else []),
         f"Largest device process: {report.device_rss_mb_max:.0f} MB.",
@@ -136,12 +163,3 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
 def _comparison_line(name: str, size: float, float32_size: float) -> str:
     ratio = f"{float32_size / size:.1f}x" if size else "-"
     return f"  {name:<28}{format_size(size):>12}{format_size(float32_size):>12}{ratio:>8}"
-
-
-def _release_lines(released: Path) -> list[str]:
-    if not (released / "model.json").exists():
-        return []
-    return [
-        f"The file that applications on {released.parents[1].name} use: {released / 'model.tflite'}",
-        f'  from fleetfed.device import CurrentModel; CurrentModel("{released}").predict(x)',
-    ]

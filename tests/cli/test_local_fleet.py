@@ -11,13 +11,13 @@ from fleetfed_testing.local_report import small_report
 
 from fleetfed.cli import app, local_fleet
 from fleetfed.cli.exits import INTERRUPTED
-from fleetfed.cli.local_fleet import summary
+from fleetfed.cli.local_fleet import demo_summary, quickstart_summary
 from fleetfed.sdk.local.display import Screen
 
 
-def test_summary_compares_traffic_with_the_float32_baseline() -> None:
+def test_demo_summary_compares_traffic_with_the_float32_baseline() -> None:
     report = replace(small_report(), release_notes=["Version 2 is released."])
-    text = "\n".join(summary(report, Path("runs/demo"), [("fleetfed demo", "run it again")]))
+    text = "\n".join(demo_summary(report, Path("runs/demo"), [("fleetfed demo", "run it again")]))
     assert text.startswith("\nVersion 2 is released.\n")
     assert "0.9" not in text, "the latest version's score is not that of the applications' file"
     assert "40.0x" in text
@@ -25,14 +25,25 @@ def test_summary_compares_traffic_with_the_float32_baseline() -> None:
     assert text.endswith("Next: fleetfed demo  run it again")
 
 
+def test_quickstart_ends_with_its_verdict_and_file_and_has_no_table_of_bytes(tmp_path: Path) -> None:
+    report = replace(small_report(), release_notes=["Version 2 is released."])
+    release = tmp_path / min(report.device_model_sha256) / "state" / "release"
+    release.mkdir(parents=True)
+    (release / "model.json").touch()
+    lines = quickstart_summary(report, tmp_path, [("fleetfed quickstart", "resume")])
+    assert lines[-3] == "Version 2 is released."
+    assert lines[-1].endswith(str(release / "model.tflite"))
+    assert not any("float32" in line for line in lines)
+
+
 @pytest.mark.parametrize(
     ("parameters", "budget", "is_explained"), [(6_000, 40_000, True), (582_026, 40_000, False), (6_000, 0, False)]
 )
-def test_summary_explains_a_small_saving_only_if_the_model_needs_no_sketch(
+def test_demo_summary_explains_a_small_saving_only_if_the_model_needs_no_sketch(
     parameters: int, budget: int, is_explained: bool
 ) -> None:
     report = replace(small_report(), parameters=parameters, update_budget_bytes=budget)
-    assert ("small enough to be sent whole" in "".join(summary(report, Path("runs/demo"), []))) == is_explained
+    assert ("small enough to be sent whole" in "".join(demo_summary(report, Path("runs/demo"), []))) == is_explained
 
 
 @pytest.mark.parametrize("option", ["--devices=10", "--partition=iid", "--alpha=0.1", "--per-device=50"])

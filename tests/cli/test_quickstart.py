@@ -107,6 +107,7 @@ def test_a_fleet_resumes_in_its_privacy_mode(directory, privacy):
     rows = [line.split()[:4:3] for line in done.stdout.splitlines()]
     assert ["2", "2"] in rows, "round 2 has both devices"
     assert "Version 3 is released to applications" in done.stdout
+    assert done.stdout.endswith("/state/release/model.tflite\n")
 
 
 @pytest.mark.slow
