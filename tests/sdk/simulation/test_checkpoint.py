@@ -215,5 +215,5 @@ def test_an_earlier_releases_checkpoint_continues_although_a_log_is_divided_diff
     stored = msgpack.unpackb(path.read_bytes()[32:])
     del stored["software"]
     path.write_bytes(hashlib.sha256(content := msgpack.packb(stored)).digest() + content)
-    with pytest.warns(UserWarning, match="its data cannot be compared"):
+    with pytest.warns(UserWarning, match="divided this data differently"):
         assert train(2, seed=2).history[0] == first.history[0]
