@@ -46,18 +46,19 @@ class Copies:
                 by_name[class_of(entry), match[1]].append(entry)
         groups = {key: group for key, group in by_name.items() if 1 < len(group) <= _MAX_COPIES}
         self.groups: dict[Entry, Hashable] = {entry: key for key, group in groups.items() for entry in group}
-        self._held_out = {entry for group in by_name.values() for entry in group if folder.is_held_out(entry[0])}
-        training = [group for group in groups.values() if not self._held_out.issuperset(group)]
+        held_out = {entry for group in by_name.values() for entry in group if folder.is_held_out(entry[0])}
+        training = [group for group in groups.values() if not held_out.issuperset(group)]
         self._training = {entry for group in training for entry in group}
+        # If most of the held-out splits have trained, their rest is too small, so the usual draw replaces them.
+        if 2 * len(held_out & self._training) > len(held_out):
+            training = list(groups.values())
+            self._training |= held_out
         are_copies = training and not _is_unaugmented(folder)
         self.unused = {entry for group in training for entry in sorted(group)[1:]} if are_copies else set()
 
     def move_to_training(self) -> None:
         """Change the folder's splits so that each group is on one side: it trains if any of its files does."""
-        # If most of the held-out splits have trained, their rest is too small, so the usual draw replaces them.
-        is_void = 2 * len(self._held_out & self._training) > len(self._held_out)
-        moved = self._training | self._held_out if is_void else self._training
-        self._folder.declare((path for path, _, _ in moved), Split.TRAINING)
+        self._folder.declare((path for path, _, _ in self._training), Split.TRAINING)
 
 
 def _is_unaugmented(folder: Folder) -> bool:

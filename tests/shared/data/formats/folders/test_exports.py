@@ -127,7 +127,7 @@ def test_picture_with_a_copy_in_training_is_not_held_out(tmp_path):
 
 def test_held_out_split_that_has_mostly_trained_is_drawn_again(tmp_path):
     write_copies(tmp_path / "train", range(40), 2)
-    write_copies(tmp_path / "valid", range(30, 41), 1)
+    write_copies(tmp_path / "valid", range(30, 41), 2)
     training, held_out = sides(tmp_path)
     assert (sorted(training + held_out), len(held_out) > 3) == (list(range(41)), True)
 
