@@ -117,6 +117,8 @@ def init(
         raise click.UsageError("--here writes no invitations, so it cannot be combined with --out")
     if (data or settings) and not (here and site):
         raise click.UsageError("--data and --settings add a device on this machine, so they need --here and a --site")
+    if processing and not (validation or data or settings):
+        raise click.UsageError("--processing applies to --validation and --data. Devices get it from `fleetfed join`")
     fleet = NewFleet(
         name=name,
         hosts=hosts or (host_name(socket.gethostname()),),

@@ -9,7 +9,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.device.labeling import views
 from fleetfed.device.labeling.directory import INBOX_NAME, Directory, free_path
 from fleetfed.device.labeling.store import Store
 from fleetfed.device.serving.sampler import REQUEST_FILE_NAME
@@ -76,19 +75,19 @@ class Desk:
         self._places[number] = self._source.label(self._place(number), label)
 
     def add_file(self, name: str, content: bytes) -> int:
-        """Put a picture or a recording into the inbox, and return its number."""
+        """Add a picture or a recording without a label, and return its number."""
         if not is_media(Path(name)):
             raise ConfigError(f"{name} is not a picture or a recording. Use a file such as .png, .jpg or .wav")
         path = free_path(self._path / INBOX_NAME, f"added{Path(name).suffix.lower()}")
         try:
             path.write_bytes(content)
             path.chmod(self._path.stat().st_mode & 0o666)
-            views.preview_of_file(path)
+            place = self._source.add(path)
         except (ConfigError, OSError):
             path.unlink(missing_ok=True)
             raise
         number = next(self._numbers)
-        self._places[number] = path
+        self._places[number] = place
         return number
 
     def request_next_input(self, is_wanted: bool) -> None:

@@ -76,6 +76,11 @@ class Directory:
         """Return what the page shows of an input."""
         return [views.of_preview(views.preview_of_file(place)) | {"name": place.name}]
 
+    def add(self, path: Path) -> Path:
+        """Check a new file in the inbox, and return its place."""
+        views.preview_of_file(path)
+        return path
+
     def label(self, place: Path, number: int | None) -> Path:
         """Give an input a class, or with None take it back. Return its new place."""
         directory = self._path / INBOX_NAME if number is None else self._directory_of(number)

@@ -18,7 +18,6 @@ from fleetfed.device.serving import example_file, sample
 from fleetfed.device.serving.example_file import Example
 from fleetfed.device.serving.sampler import Sampler
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.fitting.offered import from_raw
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.data.formats.folders.folder import is_picture
@@ -76,7 +75,7 @@ class Store:
         """Give an input a class, or with None take it back. Return its new place."""
         with self._sampler.transaction() as connection:
             stored = example_file.latest(connection)
-            key = self._take_in(connection, place, stored) if isinstance(place, Path) else place
+            key = self._take_in(connection, place) if isinstance(place, Path) else place
             if number is None:
                 if isinstance(key, str) and (example_id := _example_id(connection, key)):
                     sample.unlabel(connection, example_id)
@@ -103,18 +102,25 @@ class Store:
                 return {"y": np.array(name)}
         return {"y": np.array(str(number))}
 
-    def _take_in(self, connection: sqlite3.Connection, path: Path, stored: Example | None) -> str:
-        """Put a file into the sample, in the form of the stored examples, and return its key."""
+    def add(self, path: Path) -> Place:
+        """Move a file into the sample, where it expires and is forgotten like any input."""
+        with self._sampler.transaction() as connection:
+            key = self._take_in(connection, path)
+        path.unlink()
+        return key
+
+    def _take_in(self, connection: sqlite3.Connection, path: Path) -> str:
+        """Put a file into the sample as raw data, which the device reads as it would the file. Return its key."""
         preview = example_store.pack(views.preview_of_file(path))
         decoder = (Pictures if is_picture(path) else Sound)(self._config, Targets(self._card), [path])
-        x = decoder.decode(path, 0)["x"][:1]
-        added = stored.get("x") if stored and example_store.OFFERED_ARRAY_NAME not in stored else None
-        if self._config.scale or self._config.processing or (added is not None and added.dtype == x.dtype):
-            arrays = {"x": x[0].reshape(added.shape) if added is not None and added.size == x.size else x[0]}
-        else:
-            values = from_raw(x, self._card.inputs[0], str(path))[0]
-            arrays = {"x": values, example_store.OFFERED_ARRAY_NAME: np.array(True)}
-        packed, now = example_store.pack(arrays), time.time()
+        if decoder.count(path) > 1:
+            raise ConfigError(f"{path.name} is longer than one input of the model. Cut out the part that has the class")
+        (x,) = decoder.decode(path, 0)["x"]
+        if (added := (example_file.latest(connection, is_added=True) or {}).get("x")) is not None:
+            if (added.dtype, added.size) != (x.dtype, x.size):
+                raise ConfigError(f"the application adds {added.dtype} {added.shape}, which a file cannot become")
+            x = x.reshape(added.shape)
+        packed, now = example_store.pack({"x": x}), time.time()
         offer = sample.Offer(secrets.token_hex(16), now, -now, len(packed) + len(preview), packed, preview)
         sample.update(connection, [offer], now)
         return offer.key

@@ -88,9 +88,10 @@ def _set_permissions(file: Path) -> None:
     file.chmod(mode)
 
 
-def latest(connection: sqlite3.Connection) -> Example | None:
-    """Return the example that was inserted last, which shows the form of all."""
-    row = connection.execute("SELECT arrays FROM examples ORDER BY id DESC LIMIT 1").fetchone()
+def latest(connection: sqlite3.Connection, *, is_added: bool = False) -> Example | None:
+    """Return the example that was inserted last, which shows the form of all; or the last that was not offered."""
+    condition = "WHERE id NOT IN (SELECT example FROM labeled_offers)" if is_added else ""
+    row = connection.execute(f"SELECT arrays FROM examples {condition} ORDER BY id DESC LIMIT 1").fetchone()  # noqa: S608
     return example_store.unpack(row[0]) if row else None
 
 
@@ -102,7 +103,10 @@ def insert(
     Raises:
         ConfigError: The stored examples have another form.
     """
-    _check_form(examples[0], latest(connection) or examples[0], directory)
+    stored = latest(connection) or examples[0]
+    _check_form(examples[0], stored, directory)
+    if is_offered(stored) and not is_offered(examples[0]):
+        _check_form(examples[0], latest(connection, is_added=True) or examples[0], directory)
     now = time.time()
     expire(connection, now)
     rows = [(now if at is None else at, _class_of(example), example_store.pack(example)) for example in examples]
@@ -118,23 +122,28 @@ def _check_form(new: Example, stored: Example, directory: Path) -> None:
             f"{directory}: the stored examples have boxes, but the new one has none. Pass `boxes`, "
             "or `boxes=[]` for a picture without objects"
         )
-    remedy = "Convert it, or call forget() to start again"
-    if example_store.OFFERED_ARRAY_NAME in new.keys() | stored.keys():
-        new, stored = _as_read(new), _as_read(stored)
-        remedy = "Offered inputs count as float32. Use another directory, or call forget() to start again"
-    if describe(new) != describe(stored):
+    if all("y" in each and not each["y"].ndim and _class_of(each) is not None for each in (new, stored)):
+        # A device reads names beside class indices.
+        new = new | {"y": stored["y"]}
+    has_offered = is_offered(new) or is_offered(stored)
+    if describe(_as_read(new, has_offered)) != describe(_as_read(stored, has_offered)):
         raise ConfigError(
-            f"{directory}: the stored examples have {describe(stored)}, but the new one has {describe(new)}. {remedy}"
+            f"{directory}: the stored examples have {describe(stored)}, but the new one has {describe(new)}. "
+            "Convert it, or call forget() to start again"
         )
 
 
-def _as_read(example: Example) -> Example:
-    """Return an example in the form in which a device joins it with others."""
-    arrays = dict(example)
-    is_offered = arrays.pop(example_store.OFFERED_ARRAY_NAME, None) is not None
-    for name, x in inputs_of(arrays).items():
-        arrays[name] = x.squeeze().astype(np.float32 if is_offered else x.dtype)
+def _as_read(example: Example, has_offered: bool) -> Example:
+    """Return the form in which a device joins examples."""
+    arrays = {name: x for name, x in example.items() if name != example_store.OFFERED_ARRAY_NAME}
+    if has_offered:
+        arrays |= {name: x.squeeze().astype(np.float32) for name, x in inputs_of(arrays).items()}
     return arrays
+
+
+def is_offered(example: Example) -> bool:
+    """Return whether an example holds what an interpreter got, and not raw data."""
+    return example_store.OFFERED_ARRAY_NAME in example
 
 
 def inputs_of(example: Example) -> Example:

@@ -5,6 +5,7 @@ A device trains on them if ``data.path`` is the store's directory.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,6 +25,9 @@ from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.data.formats.folders.folder import has_media
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.system.logs import warn_once
+
+_log = logging.getLogger(__name__)
 
 Arrays = ArrayLike | Mapping[str, ArrayLike]
 
@@ -46,7 +50,8 @@ class Examples:
             ones. A class is a name, an index or a one-hot vector. Other labels cause a warning.
         sample_size: The number of inputs in the sample of `offer`; 100 in a new store. Successors for those that
             expire are stored too: usually 1.3 times as many, and at most six times as many.
-        sample_days: The number of days after which an unlabeled input expires; 30 in a new store.
+        sample_days: The number of days after which an unlabeled input expires; 30 in a new store. A lower
+            ``keep_days`` applies too, and counts from the offer.
         sample_mib: The most that all unlabeled inputs and previews may take, in MiB; 128 in a new store.
 
     Raises:
@@ -250,7 +255,12 @@ def _to_limit(name: str, value: object) -> float:
 
 def _pack_offer(x: Arrays, preview: previews.Preview | None) -> tuple[bytes, bytes]:
     arrays = _to_stored_example(_name_arrays(x, None, None)) | {example_store.OFFERED_ARRAY_NAME: np.array(True)}
-    return example_store.pack(arrays), example_store.pack(previews.to_arrays(preview))
+    try:
+        shown = previews.to_arrays(preview)
+    except ConfigError as error:
+        warn_once(_log, f"an offered input is kept without its preview: {error}")
+        shown = {}
+    return example_store.pack(arrays), example_store.pack(shown)
 
 
 def _to_timestamp(name: str, moment: object, default: float) -> float:

@@ -12,6 +12,7 @@ from numpy.typing import ArrayLike
 from fleetfed.device.serving.example_file import Example
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.pixels import picture_shape
 
 Preview = ArrayLike | tuple[ArrayLike, float]
 MAX_SIDE_PIXELS: Final = 480
@@ -25,7 +26,7 @@ def to_arrays(preview: Preview | None) -> Example:
         if isinstance(preview, tuple) and len(preview) == 2 and isinstance(preview[1], Real):
             return of_sound(np.asarray(preview[0]), int(float(preview[1])))
         return of_picture(np.asarray(preview))
-    except (ValueError, TypeError, OverflowError) as error:
+    except (ValueError, TypeError, OverflowError, RuntimeError) as error:
         expected = "a picture of shape (height, width) or (height, width, channels), or (samples, rate)"
         raise ConfigError(f"preview: expected {expected}") from error
 
@@ -33,6 +34,8 @@ def to_arrays(preview: Preview | None) -> Example:
 def of_picture(picture: Array) -> Example:
     """Return a small picture in gray or RGB. Values that are not bytes are stretched from black to white."""
     picture = picture[0] if picture.ndim == 4 and len(picture) == 1 else picture
+    if (shape := picture_shape(picture.shape)) and shape.channels_first:
+        picture = np.moveaxis(picture, 0, -1)
     if picture.ndim not in (2, 3) or np.atleast_3d(picture).shape[2] > 4:
         raise ValueError("not a picture")
     step = math.ceil(max(picture.shape[:2]) / MAX_SIDE_PIXELS)

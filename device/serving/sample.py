@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from fleetfed.device.serving import example_file
 from fleetfed.device.serving.example_file import Example
 from fleetfed.shared.data.formats import example_store
@@ -48,8 +50,10 @@ class Limits:
 
     @classmethod
     def read(cls, connection: sqlite3.Connection) -> Limits:
-        """Return the saved limits."""
-        return cls(*connection.execute("SELECT sample_size, sample_days, sample_mib FROM retention").fetchone())
+        """Return the saved limits. An input expires no later than it would with a label."""
+        query = "SELECT sample_size, sample_days, keep_days, sample_mib FROM retention"
+        size, days, keep_days, mib = connection.execute(query).fetchone()
+        return cls(size, min(days, keep_days or days), mib)
 
     @property
     def seconds(self) -> float:
@@ -140,6 +144,8 @@ def label(connection: sqlite3.Connection, directory: Path, key: str, targets: Ex
     if (row := connection.execute(query, (key, oldest)).fetchone()) is None:
         return None
     offered_at, arrays, preview = row
+    if "sample_weight" in (example_file.latest(connection) or ()):
+        targets = {"sample_weight": np.array(1, np.float32)} | targets
     example_id = example_file.insert(connection, directory, [example_store.unpack(arrays) | targets], offered_at)
     connection.execute("INSERT INTO labeled_offers VALUES (?, ?, ?)", (example_id, key, preview))
     return example_id

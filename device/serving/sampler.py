@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import random
@@ -31,8 +32,28 @@ _LOCK_TIMEOUT_SECONDS: Final = 1.0
 """An application that exits waits for the last write."""
 
 _samplers: Final[dict[str, Sampler]] = {}
-# A child has none of its parent's threads, and must neither draw the same ranks nor write the same inputs.
-os.register_at_fork(after_in_child=_samplers.clear)
+_background_lock: Final = threading.Lock()
+"""A fork waits for this, because its child would inherit SQLite's locks without the thread that holds them."""
+
+
+def _restart_in_child() -> None:
+    """Start again, so that a child neither draws its parent's ranks nor writes its parent's inputs."""
+    _background_lock.release()
+    for directory, inherited in _samplers.items():
+        _samplers[directory] = Sampler(Path(directory))
+        _samplers[directory].unsaved_limits = inherited.unsaved_limits
+
+
+@atexit.register
+def _write_at_exit() -> None:
+    for sampler in list(_samplers.values()):
+        if sampler.has_pending:
+            sampler.try_flush()
+
+
+os.register_at_fork(
+    before=_background_lock.acquire, after_in_parent=_background_lock.release, after_in_child=_restart_in_child
+)
 
 
 def sampler_of(directory: str) -> Sampler:
@@ -55,7 +76,7 @@ class Sampler:
         self._limits = Limits()
         self._threshold = 1.0
         self._checked_at = self._written_at = 0.0
-        self._has_failed = self._is_writing = False
+        self._is_writing = False
         self._pending: list[Offer] = []
         self._pending_lock = threading.Lock()
         self._store_lock = threading.RLock()
@@ -82,7 +103,8 @@ class Sampler:
             arrays, preview = pack(*values)
             if len(arrays) + len(preview) > self._limits.sample_bytes:
                 raise ConfigError("the input is too large for the sample. Raise `sample_mib`")
-        except (ConfigError, MemoryError) as error:
+        # Converting another library's tensor may raise anything.
+        except Exception as error:  # noqa: BLE001
             warn_once(_log, f"{self._directory}: an offered input is not kept: {error}")
             return None
         offer = Offer(secrets.token_hex(16), now, rank, len(arrays) + len(preview), arrays, preview)
@@ -90,8 +112,7 @@ class Sampler:
             kept = self._limits.to_store([*self._pending, offer], now)
             self._pending = [each for each in (*self._pending, offer) if each in kept]
             self._threshold = min(self._threshold, self._limits.threshold(kept, now))
-        if not self._has_failed:
-            self.start_writing()
+        self.start_writing()
         return offer.key if offer in kept else None
 
     def _check(self, now: float) -> bool:
@@ -99,7 +120,7 @@ class Sampler:
         if self._limits.period(now) != self._limits.period(self._checked_at):
             self._threshold = 1.0
         self._checked_at = now
-        if abs(now - self._written_at) >= (_RETRY_SECONDS if self._has_failed else _REFRESH_INTERVAL_SECONDS):
+        if abs(now - self._written_at) >= _REFRESH_INTERVAL_SECONDS:
             self.start_writing()
         if os.access(self._request_file, os.F_OK):
             with suppress(OSError):
@@ -113,26 +134,46 @@ class Sampler:
             if self._is_writing:
                 return
             self._is_writing = True
+        self._start(threading.Thread(target=self._write_all, name="fleetfed-sample", daemon=False))
+
+    def _start(self, thread: threading.Thread) -> None:
         try:
-            threading.Thread(target=self._write_all, name="fleetfed-sample", daemon=False).start()
+            thread.start()
         except RuntimeError:
             # The process has too many threads, or is exiting.
             self._is_writing = False
 
     def _write_all(self) -> None:
-        while True:
-            try:
-                self.flush(_LOCK_TIMEOUT_SECONDS)
-                self._has_failed = False
-            # No fault of the store may reach the application.
-            except Exception as error:  # noqa: BLE001
-                self._has_failed = True
-                warn_once(_log, f"offered inputs wait in memory: {error}")
+        while self.try_flush():
             with self._pending_lock:
-                self._written_at = time.time()
-                if self._has_failed or not self._pending:
+                if not self._pending:
                     self._is_writing = False
                     return
+        retry = threading.Timer(_RETRY_SECONDS, self._retry)
+        retry.daemon = True
+        self._start(retry)
+
+    def _retry(self) -> None:
+        self._is_writing = False
+        if self._pending or self.unsaved_limits is not None:
+            self.start_writing()
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether a kept input is only in memory."""
+        return bool(self._pending)
+
+    def try_flush(self) -> bool:
+        """Like `flush`, but wait only briefly, and return whether it worked."""
+        self._written_at = time.time()
+        try:
+            with self._store_lock, _background_lock:
+                self.flush(_LOCK_TIMEOUT_SECONDS)
+        # No fault of the store may reach the application.
+        except Exception as error:  # noqa: BLE001
+            warn_once(_log, f"offered inputs wait in memory: {error}")
+            return False
+        return True
 
     def flush(self, timeout: float | None = None) -> None:
         """Write the kept inputs that are still in memory. Raise `StorageError` if that fails."""

@@ -83,4 +83,7 @@ def _import_file(path: Path) -> ModuleType:
         raise
     finally:
         sys.path.remove(str(path.parent))
+    if str(path.parent) not in sys.path:
+        # Its functions may import a neighbor later.
+        sys.path.append(str(path.parent))
     return module

@@ -6,6 +6,7 @@ const MIN_SEARCHED_CLASSES = 13;
 const REQUEST_SECONDS = 60;
 
 let state = { classes: [], inputs: [], wanted: 0 };
+let keys = [];
 let current = null;
 let isVisible = false;
 let isBusy = false;
@@ -84,8 +85,8 @@ function showControls() {
     const attributes = { class: isChosen && "main", "aria-pressed": isChosen && "true", disabled: !isVisible && "" };
     return element(
       "button",
-      { ...attributes, "aria-label": name, "aria-keyshortcuts": KEYS[index], onclick: () => act(() => label(index)) },
-      KEYS[index] && element("kbd", {}, KEYS[index]),
+      { ...attributes, "aria-label": name, "aria-keyshortcuts": keys[index], onclick: () => act(() => label(index)) },
+      keys[index] && element("kbd", {}, keys[index]),
       element("span", {}, name),
       element("small", { title: "Labels so far" }, count || ""),
     );
@@ -97,6 +98,10 @@ function showControls() {
 async function load() {
   state = await call("GET", "state");
   state.classes.forEach((each, index) => (each.index = index));
+  // A class that is named "1" must have the key 1, whatever its index.
+  const own = state.classes.map(({ name }) => name.toLowerCase());
+  const free = [...KEYS].filter((key) => !own.includes(key));
+  keys = own.map((name, index) => (name.length === 1 && own.indexOf(name) === index ? name : free.shift()));
   byId("model").textContent = state.model;
   byId("request").hidden = !state.canRequest;
   byId("search").hidden = state.classes.length < MIN_SEARCHED_CLASSES;
@@ -180,12 +185,12 @@ function onKey(event) {
     if (event.key === "Enter" || event.key === "Escape") byId("search").blur();
     return;
   }
-  const index = KEYS.indexOf(event.key.toLowerCase());
+  const index = keys.indexOf(event.key.toLowerCase());
   if (event.key === "/") byId("search").focus();
   else if (event.key === "Backspace" || event.key === "ArrowLeft") act(undo);
   else if (event.key === "ArrowRight") act(skip);
   else if (event.key === " " && event.target === document.body) document.querySelector("audio")?.play();
-  else if (event.key.length === 1 && state.classes[index]) act(() => label(index));
+  else if (index >= 0) act(() => label(index));
   else return;
   event.preventDefault();
 }

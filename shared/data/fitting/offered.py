@@ -8,6 +8,8 @@ from fleetfed.shared.data.fitting import inputs
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, Scaling
+from fleetfed.shared.model.pixels import ask_for_range
+from fleetfed.shared.model.table import INT32
 
 
 def real_values(x: Array, expected: Input, where: str) -> Array:
@@ -29,15 +31,16 @@ def real_values(x: Array, expected: Input, where: str) -> Array:
             f"{where}: the offered inputs are {x.dtype.name}, but the model's card has no such quantization. Build the "
             "model again from the file that the application runs, or offer the values before they are quantized",
         )
-    pixels = expected.pixel_rule
-    if x.dtype != np.uint8 or pixels is None:
-        return x.astype(np.float32)
-    return pixels.apply(x, expected.shape) if pixels.is_known else from_raw(x, expected, where)
+    return from_raw(x, expected, where)
 
 
 def from_raw(x: Array, expected: Input, where: str) -> Array:
-    """Return raw examples, such as a picture's bytes, as the float32 values that a model takes. Raise `DataError`."""
-    (fitted,) = inputs.fit({expected.name: x}, [expected], scale=0.0, where=where).values()
-    if fitted.pixels:
-        return fitted.pixels.apply(fitted.x, expected.shape)
-    return fitted.x.astype(np.float32) * np.float32(fitted.scale or 1)
+    """Return examples of the input's shape as float32, and scale bytes as `inputs.fit` does. Raise `DataError`."""
+    if x.dtype != np.uint8 or expected.dtype == INT32:
+        return x.astype(np.float32)
+    if (pixels := expected.pixel_rule) is None:
+        return x.astype(np.float32) / (1 if inputs.takes_raw_bytes(expected.range, expected.scaling) else 255)
+    if not pixels.is_known:
+        problem = f"{where}: the model is trained, but does not specify the range of its pixels"
+        raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
+    return pixels.apply(x, expected.shape)

@@ -12,7 +12,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -150,6 +150,15 @@ def _stack(examples: list[_Example]) -> Examples:
     for name in examples[0].arrays:
         arrays[name] = np.stack([example.arrays[name] for example in examples])
     return Examples(arrays, None, origins=of_records(example.record for example in examples))
+
+
+def has_offered(directory: Path) -> bool:
+    """Return whether any example is an offered input; raise as `batches`."""
+    with _connect_for_reading(directory) as connection, suppress(sqlite3.DatabaseError):
+        # An older application's store has no such table.
+        query = "SELECT 1 FROM labeled_offers JOIN examples ON id = example WHERE instr(arrays, ?) LIMIT 1"
+        return bool(connection.execute(query, (msgpack.packb(OFFERED_ARRAY_NAME),)).fetchall())
+    return False
 
 
 def stamp(directory: Path) -> tuple[Any, ...]:

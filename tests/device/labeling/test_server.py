@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 
 import numpy as np
 import pytest
+import soundfile
 from fleetfed_testing.small_models import with_output
 from PIL import Image
 
@@ -124,6 +125,17 @@ def test_added_examples_are_corrected_in_their_own_form(tmp_path, label):
     desk.label(ids(desk, 0)[0], 2)
     desk.label(desk.add_file("a.png", png()), 1)
     assert read(tmp_path) == ([PICTURE.tolist()] * 3, [0, 1, 2])
+
+
+def test_a_store_refuses_a_file_that_it_would_store_wrongly(tmp_path):
+    Examples(tmp_path / "floats").add(PICTURE.astype(np.float32), 0)
+    with pytest.raises(ConfigError, match="which a file cannot become"):
+        desk_of(tmp_path / "floats").add_file("a.png", png())
+    Examples(tmp_path / "sound")
+    soundfile.write(file := io.BytesIO(), np.zeros(16_000), 8000, format="wav")
+    with pytest.raises(ConfigError, match="longer than one input"):
+        desk_of(tmp_path / "sound", card(shape=(8000,), sample_rate=8000)).add_file("a.wav", file.getvalue())
+    assert not list(tmp_path.glob("*/.inbox/*"))
 
 
 def test_a_requested_input_is_kept_and_comes_first(tmp_path):

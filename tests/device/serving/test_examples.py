@@ -90,7 +90,7 @@ def test_examples_may_have_several_targets_and_a_weight(tmp_path: Path) -> None:
     [
         ([1, 2, 3], "a", r"have x: float32 \(2,\), y: str \(\), but the new one has x: float32 \(3,\)"),
         (np.ones(2, np.uint8), "a", "new one has x: uint8"),
-        ([1, 2], 3, "new one has .*y: float32"),
+        ([1, 2], 0.5, "new one has .*y: float32"),
         ([1, 2], None, r"new one has x: float32 \(2,\)\. "),
         ([1, np.nan], "a", "x contains NaN"),
         ([1, 1e300], "a", "too large"),

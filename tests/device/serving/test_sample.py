@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 from ai_edge_litert.interpreter import Interpreter
 from fleetfed_testing.deployed import DIGITS_INT8, imported
+from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.device import Examples
 from fleetfed.device.serving import sample
@@ -105,14 +106,42 @@ def test_integers_of_an_unknown_quantization_and_a_second_preprocessing_are_refu
         load(DataConfig(path=tmp_path, scale=0.5), card())
 
 
-def test_offered_inputs_join_added_floats_but_not_added_bytes(tmp_path):
-    floats, pictures = Examples(tmp_path / "floats"), Examples(tmp_path / "pictures")
-    floats.add(FLOATS[0], 0)
-    floats.label(floats.offer(FLOATS[1].reshape(1, 2, 2, 1)), 1)
-    np.testing.assert_array_equal(trained_on(tmp_path / "floats", card())[0][..., 0], X[:2])
-    pictures.add(X[0], 0)
-    with pytest.raises(ConfigError, match="Use another directory"):
-        pictures.label(pictures.offer(X[1]), 1)
+@pytest.mark.parametrize("added", [X[0], FLOATS[0] / 255])
+def test_offered_inputs_join_added_examples_with_weights_and_class_indices(tmp_path, added):
+    examples = Examples(tmp_path)
+    examples.add(added, 0, weight=2)
+    examples.label(examples.offer(FLOATS[1].reshape(1, 2, 2, 1) / 255), "b")
+    examples.add(added, 2, weight=2)
+    x, y = trained_on(tmp_path, card(class_names=("a", "b", "c")))
+    np.testing.assert_allclose(x[..., 0], X[[0, 1, 0]] / 255, rtol=1e-6)
+    assert y.tolist() == [0, 1, 2]
+    examples.label(examples.offer(FLOATS[1]), 1)
+    with pytest.raises(ConfigError, match="Convert it"):
+        examples.add(X[0].astype(np.int16), 0, weight=1)
+
+
+def test_an_input_expires_no_later_than_its_example_would(tmp_path, clock):
+    examples = Examples(tmp_path, keep_days=7)
+    key = examples.offer(X[0])
+    clock[0] += 8 * DAY
+    assert not examples.label(key, 0)
+
+
+@pytest.mark.long
+def test_a_child_that_is_forked_during_a_write_has_its_own_sample(tmp_path):
+    program = """
+import os, time
+from fleetfed.device import Examples
+examples = Examples(".")
+for number in range(8):
+    examples.offer([1])
+    time.sleep(number / 2000)
+    if not os.fork():
+        os._exit(not examples.label(examples.offer([2]), 1))
+    assert not os.wait()[1]
+print(len(examples))
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, timeout=PATIENCE) == b"8\n"
 
 
 def test_a_store_and_picture_files_are_pooled_in_one_unit(tmp_path):
@@ -231,10 +260,11 @@ from fleetfed.device import Examples
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
 examples = Examples(".")
-print(bool(examples.offer(numpy.zeros(4))), examples.offer([numpy.nan]), examples.offer("text"), examples.offer([1], 2))
+print(bool(examples.offer(numpy.zeros(4))), examples.offer([numpy.nan]), examples.offer("text"))
+print(examples.offer({0: [1]}), bool(examples.offer([1], 2)))
 """
     result = subprocess.run([sys.executable, "-B", "-c", program], cwd=tmp_path, capture_output=True, text=True)
-    assert (result.returncode, result.stdout) == (0, "True None None None\n")
+    assert (result.returncode, result.stdout) == (0, "True None None\nNone True\n")
     for warning in ("wait in memory", "contains NaN", "not an array of numbers", "preview: expected"):
         assert warning in result.stderr
 
