@@ -52,7 +52,7 @@ _COLUMNS: Final = (
     "FleetFed",
     "Control",
     "Trivial",
-    "KB: update / patch / float32",
+    "kB: update / patch / float32",
     "CPU s",
     "Note",
 )

@@ -107,7 +107,7 @@ def train(task: Task, seed: int, arm: dict[str, Any]) -> tuple[Run, Run]:
 
 
 def measure(task: Task, run: Run) -> tuple[float, float, float]:
-    """Return the update's and the patch's size in KB, and the score."""
+    """Return the update's and the patch's size in kB, and the score."""
     made = [row for row in run.history if row["contributors"]]
     return (
         max(row["bytes_up"] / row["contributors"] for row in made) / 1000,
@@ -144,7 +144,7 @@ def main() -> None:
     if not options.default_only:
         arms["fedavg"] = {"server": "fedavg"}
         arms |= {f"{budget} bytes": {"server": "fedavg", "update_bytes": budget} for budget in options.budgets}
-    print(f"{'':<14}{'seed':>5}{'update KB':>11}{'patch KB':>11}{'score':>9}")
+    print(f"{'':<14}{'seed':>5}{'update kB':>11}{'patch kB':>11}{'score':>9}")
     found: defaultdict[str, list[tuple[float, ...]]] = defaultdict(list)
 
     def show(name: str, seed: object, up: float, down: float, score: float) -> None:

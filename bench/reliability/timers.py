@@ -99,7 +99,7 @@ class Sampler:
             "seconds with any process": self._running,
             "processor seconds": sum(self._ticks.values()) / os.sysconf("SC_CLK_TCK"),
             "memory x time, GB s": self._megabyte_seconds / 1000,
-            "KB on the wire": sum(self._wire.values()) / 1000,
+            "kB on the wire": sum(self._wire.values()) / 1000,
         }
 
     def row(self, device: str, number: int) -> dict[str, Any]:
