@@ -108,12 +108,12 @@ class _Reader:
         self._groups, unused = copies.groups, copies.unused
         self._entries = [entry for entry in entries if entry not in unused]
         self._group_sizes = Counter(map(self._groups.get, self._entries))
-        if unused:
-            intake.notes.append(f"left out {len(unused)} augmented copies of other pictures, such as {min(unused)[0]}")
+        intake.notes += copies.notes
         self._held_out = {entry for entry in self._entries if folder.is_held_out(entry[0])}
         has_training_split = any(folder.split_of(path) is Split.TRAINING for path, _, _ in labeling.media)
         if len(self._held_out) == len(self._entries) and not has_training_split:
             self._held_out.clear()
+            intake.notes.append("the export's splits are not used, because none of them is for training")
         self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")
         sample = _sample(folder.directory, self._entries)
         self._decoder = (Pictures if _are_pictures(sample) else Sound)(intake.config, targets, sample)
