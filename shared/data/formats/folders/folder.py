@@ -40,7 +40,7 @@ def is_picture(path: Path) -> bool:
 
 def is_metadata(path: Path) -> bool:
     """Return whether a file is one that exports have beside their data, so that no note needs to name it."""
-    is_text = path.name.upper().startswith(("README", "LICENSE"))
+    is_text = path.name.upper().startswith(("README", "LICENSE", "LABELMAP."))
     lists_split = path.suffix == ".txt" and (split_named(path.stem) or "ImageSets" in path.parts)
     return is_text or bool(lists_split) or path.suffix in (".data", ".cache")
 

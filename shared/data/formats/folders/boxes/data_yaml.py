@@ -134,8 +134,15 @@ def _points_into(directory: Path, description: DataYaml) -> bool:
     return is_root or any(os.path.exists(directory.joinpath(*end)) for end in ends)
 
 
-def declare_splits(folder: Folder, file: Path, description: DataYaml) -> list[list[Path]]:
-    """Tell the folder each picture's split, and return the pictures of each split.
+class Coverage(NamedTuple):
+    """The pictures of each split of a description, and those in its directory that its splits leave out."""
+
+    splits: list[list[Path]]
+    outside: set[Path]
+
+
+def declare_splits(folder: Folder, file: Path, description: DataYaml) -> Coverage:
+    """Tell the folder each picture's split, and return which pictures the description covers.
 
     The paths are usually from another machine, so the longest end of each that exists here counts. A data set's
     description without any paths covers its whole directory, and a mere list of names covers nothing.
@@ -143,6 +150,7 @@ def declare_splits(folder: Folder, file: Path, description: DataYaml) -> list[li
     base = file.parent.relative_to(folder.directory) if file.is_relative_to(folder.directory) else Path()
     pictures = [path for path, _, _ in folder.media if path.is_relative_to(base)]
     groups = []
+    found = set()
     for split, text in dict.fromkeys(description.splits):
         parts = _parts(f"{description.root}/{text}")
         ends = (base.joinpath(*parts[start:]) for start in range(len(parts)))
@@ -150,9 +158,15 @@ def declare_splits(folder: Folder, file: Path, description: DataYaml) -> list[li
             is_list = os.path.isfile(folder.directory / path)
             groups.append(folder.listed_in(path) if is_list else [each for each in pictures if path in each.parents])
             folder.declare(groups[-1], split)
+            if groups[-1]:
+                found.add(split)
+    if Split.TRAINING in found:
+        # A split whose path is wrong may still be recognized by its directory's name.
+        lost = {split for split, _ in description.splits} - found
+        return Coverage(groups, {path for path in pictures if folder.split_of(path) not in lost}.difference(*groups))
     if description.splits or not description.has_count:
-        return groups
+        return Coverage(groups, set())
     by_split: dict[Split | None, list[Path]] = {}
     for picture in pictures:
         by_split.setdefault(folder.split_of(picture), []).append(picture)
-    return list(by_split.values())
+    return Coverage(list(by_split.values()), set())

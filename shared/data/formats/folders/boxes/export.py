@@ -30,7 +30,7 @@ class BoxExport:
     """The files of a directory with boxes, by their role.
 
     Attributes:
-        pictures: all pictures other than masks, oldest first.
+        pictures: all pictures, oldest first, other than masks and those that a YAML file's splits leave out.
         labeled: those that have labels or are backgrounds, ordered by when they or their label files last changed.
         descriptions: the YAML files that describe the export, by their full path.
         name_files: the files in the directory that may list class names.
@@ -64,8 +64,13 @@ class BoxExport:
             elif sample.boxes is not None:
                 self._missing.add(sample.name)
         self.descriptions = data_yaml.find_descriptions(folder)
+        covered = {file: data_yaml.declare_splits(folder, file, each) for file, each in self.descriptions.items()}
+        inside = {path for each in covered.values() for paths in each.splits for path in paths}
+        outside = {path for each in covered.values() for path in each.outside} - inside
+        self._outside = sorted(path for path, _, _ in self.pictures if path in outside)
+        self.pictures = [entry for entry in self.pictures if entry[0] not in outside]
         labeled = {entry[0] for entry in self.pictures if self._has_labels(entry)}
-        self._backgrounds = self._find_backgrounds(labeled) - labeled
+        self._backgrounds = self._find_backgrounds(covered, labeled) - labeled
         labeled |= self._backgrounds
         self.labeled = [entry for entry in self.pictures if entry[0] in labeled]
         self.labeled.sort(key=lambda picture: max(time for _, _, time in (picture, *self._own_files(picture))))
@@ -93,16 +98,16 @@ class BoxExport:
         is_foreign = self._has_yolo_directory and directories and _YOLO_DIRECTORY not in directories
         return path.suffix.lower() == yolo.SUFFIX and not is_foreign
 
-    def _find_backgrounds(self, labeled: set[Path]) -> set[Path]:
+    def _find_backgrounds(self, covered: dict[Path, data_yaml.Coverage], labeled: set[Path]) -> set[Path]:
         """Return the pictures without a label file that show nothing, as Ultralytics reads a data set.
 
         A picture is only unlabeled if no YAML file lists it, if it came later, or if its split has no labels.
         """
         times = {path: time for path, _, time in self.pictures}
         backgrounds: set[Path] = set()
-        for file, description in self.descriptions.items():
+        for file, coverage in covered.items():
             end = os.stat(file).st_mtime_ns + _EXPORT_DURATION_NS
-            for paths in data_yaml.declare_splits(self._folder, file, description):
+            for paths in coverage.splits:
                 if not labeled.isdisjoint(paths):
                     backgrounds.update(path for path in paths if path in times and times[path] <= end)
         return backgrounds
@@ -134,6 +139,7 @@ class BoxExport:
         """Yield notes on the backgrounds, and on the files that are not used."""
         for note in note_files("took {} pictures without a label file for backgrounds", sorted(self._backgrounds)):
             yield f"{note}. If they are only unlabeled, move them out of the export"
+        yield from note_files("ignored {} pictures that are in none of the YAML file's splits", self._outside)
         labeled = set(self.labeled)
         unlabeled = [entry[0] for entry in self.pictures if entry not in labeled]
         remedy = "list it with no boxes" if self.listed else "give it an empty label file"

@@ -19,11 +19,11 @@ from fleetfed.shared.data.fitting.frames import Frame
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats.folders import edge_impulse
 from fleetfed.shared.data.formats.folders.boxes import coco, voc, yolo
-from fleetfed.shared.data.formats.folders.boxes.class_lists import Names, files_above, read_names
+from fleetfed.shared.data.formats.folders.boxes.class_lists import Names, files_above, may_have_names, read_names
 from fleetfed.shared.data.formats.folders.boxes.data_yaml import YAML_SUFFIXES
 from fleetfed.shared.data.formats.folders.boxes.export import BoxExport
 from fleetfed.shared.data.formats.folders.boxes.pixel_boxes import PixelBoxes
-from fleetfed.shared.data.formats.folders.folder import PICTURE_DIRECTORIES, Folder, may_be_sorted
+from fleetfed.shared.data.formats.folders.folder import PICTURE_DIRECTORIES, TABLE_SUFFIXES, Folder, may_be_sorted
 from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeling
 from fleetfed.shared.data.formats.folders.pictures import Pictures, upright_size
 from fleetfed.shared.data.formats.listing import Entry
@@ -80,6 +80,12 @@ class Boxes(Labeling):
     def check(self) -> None:
         """Reject a directory without labels, and classes that cannot be matched with the model's."""
         directory, targets = self.folder.directory, self.targets
+        if not self.labeled and self.media and (unread := self._unread_label_files()):
+            raise DataError(
+                DataProblem.MISSING,
+                f"{directory} has no labeled pictures: {min(unread)} gives them no boxes in a supported format. Export "
+                "the labels as YOLO, Pascal VOC or COCO JSON",
+            )
         if not self.labeled:
             raise DataError(
                 DataProblem.MISSING,
@@ -106,6 +112,11 @@ class Boxes(Labeling):
                     "classes.txt or the export's YAML file, in this directory. If the labels have the model's own "
                     "numbers, copy its label file there as classes.txt",
                 )
+
+    def _unread_label_files(self) -> list[Path]:
+        """Return the files that may be another tool's labels, in a directory without labeled pictures."""
+        paths = (path for path, _, _ in self.folder.others if not may_have_names(path))
+        return [path for path in paths if path.suffix.lower() in (voc.SUFFIX, ".json", *TABLE_SUFFIXES)]
 
     def _has_models_numbers(self, path: Path) -> bool:
         """Return whether a file has only trained classes, with higher numbers than an export would give them."""

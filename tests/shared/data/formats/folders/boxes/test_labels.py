@@ -336,3 +336,27 @@ def test_other_labels_beside_yolos_are_ignored(export: Path, pattern: str) -> No
 
 def test_pictures_of_masks_are_no_masks(tmp_path: Path) -> None:
     assert len(read(write_export(tmp_path, X, Y, "images/mask", "labels/mask"))) == len(X)
+
+
+@pytest.mark.parametrize("validation", ["valid", "renamed"])
+def test_pictures_outside_the_yaml_files_splits_are_no_data(tmp_path: Path, validation: str) -> None:
+    for name, part in (("train", slice(6)), ("valid", slice(6, 9)), ("runs/predict", slice(9, 12))):
+        write_export(tmp_path, X[part], Y[part], f"{name}/images", f"{name}/labels", "classes.txt")
+    min((tmp_path / "runs/predict/labels").iterdir()).unlink()
+    (tmp_path / "data.yaml").write_text(f"train: train/images\nval: {validation}/images\nnames: {list(NAMES)}")
+    data = read(tmp_path)
+    assert list(map(len, split(data, holdout=0.2, seed=0))) == [6, 3]
+    (note,) = data.notes
+    assert "ignored 3 pictures that are in none of the YAML file's splits" in note
+
+
+def test_labels_in_another_format_are_named(tmp_path: Path) -> None:
+    Image.fromarray(X[0]).save(tmp_path / "0.png")
+    (tmp_path / "annotations.xml").write_text("<annotations/>")
+    with pytest.raises(DataError, match=r"annotations\.xml.*Export the labels as YOLO"):
+        read(tmp_path)
+
+
+def test_cvats_list_of_colors_is_no_label_file(export: Path) -> None:
+    (export / "labelmap.txt").write_text("# label:color_rgb:parts:actions\n")
+    assert read(export).notes == ()
