@@ -13,10 +13,13 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats import listing
 from fleetfed.shared.data.formats.folders import edge_impulse
+from fleetfed.shared.data.formats.folders.boxes.labels import Boxes
 from fleetfed.shared.data.formats.folders.copies import is_copy
 from fleetfed.shared.data.formats.folders.folder import (
+    PICTURE_DIRECTORIES,
     TABLE_SUFFIXES,
     Folder,
+    has_exports,
     has_media,
     is_media,
     is_metadata,
@@ -56,6 +59,22 @@ class ClassDirectories(_Named):
         self._has_splits_in_classes = len(set(map(self._name_above, folder.splits))) > 1
         loose = [path for path, _, _ in self.media if not self._directory_name(path)]
         self._prefixes = _class_prefixes(loose) if 2 * len(loose) > len(self.media) else {}
+        self._unsorted = self._find_unsorted()
+        if self._unsorted:
+            self.labeled = [entry for entry in self.media if entry[0] not in self._unsorted]
+
+    def _find_unsorted(self) -> set[Path]:
+        """Return the files of the held-out splits without any class, as a competition's ``test/`` is."""
+        files: dict[Path, set[Path]] = defaultdict(set)
+        with_classes = set()
+        for entry in self.media:
+            if split := self.folder.split_directory(entry[0]):
+                files[split].add(entry[0])
+                # A directory around all splits tells no classes apart.
+                if self._has_splits_in_classes or self.class_name(entry) not in ("", self._name_above(split)):
+                    with_classes.add(split)
+        unsorted = [split for split in files.keys() - with_classes if self.folder.splits[split] is not Split.TRAINING]
+        return {path for split in unsorted for path in files[split]} if with_classes else set()
 
     @staticmethod
     def is_described(directory: Path) -> bool:
@@ -72,7 +91,14 @@ class ClassDirectories(_Named):
 
     def check(self) -> None:
         """Reject directories that are not classes: splits, and those that hold pictures and their labels."""
-        directory, names = self.folder.directory, set(map(self.class_name, self.media))
+        directory, names = self.folder.directory, set(map(self.class_name, self.labeled))
+        is_unsorted = all(
+            not name or (name.lower() in PICTURE_DIRECTORIES and not self._is_class(name)) for name in names
+        )
+        if self.targets.card and is_unsorted and has_exports(directory, Boxes.is_described):
+            problem = f"{directory} labels its pictures with boxes, but the model is not an object detector"
+            remedy = "Use a detector, or sort the pictures into a subdirectory for each class"
+            raise DataError(DataProblem.UNFIT, f"{problem}. {remedy}")
         if self.targets.card and (names == {""} or (names == {"images"} and not self._is_class("images"))):
             tables = [path for path, _, _ in self.folder.others if path.suffix.lower() in TABLE_SUFFIXES]
             if tables:
@@ -96,9 +122,8 @@ class ClassDirectories(_Named):
 
     def has_labels(self) -> bool:
         """Return whether most files have a class."""
-        return sum(not self.class_name(entry) for entry in self.media) <= MAX_UNUSABLE_EXAMPLE_FRACTION * len(
-            self.media
-        )
+        unnamed_count = sum(not self.class_name(entry) for entry in self.labeled)
+        return unnamed_count <= MAX_UNUSABLE_EXAMPLE_FRACTION * len(self.labeled)
 
     def class_name(self, entry: Entry) -> str:
         """Return the name of the directory next to the file's split or of its first one, or else its prefix."""
@@ -119,6 +144,7 @@ class ClassDirectories(_Named):
     def notes(self) -> Iterator[str]:
         """Yield notes on the files that are not used."""
         yield from note_files("ignored {} files that are in no split", self._outside)
+        yield from note_files("ignored {} files of a held-out split that has no classes", sorted(self._unsorted))
         others = [path for path, _, _ in reversed(self.folder.others) if not is_metadata(path)]
         yield from note_files("ignored {} files that are not images or audio", others)
 

@@ -130,6 +130,19 @@ def test_held_out_split_that_has_mostly_trained_is_drawn_again(tmp_path):
     write_copies(tmp_path / "valid", range(30, 41), 2)
     training, held_out = sides(tmp_path)
     assert (sorted(training + held_out), len(held_out) > 3) == (list(range(41)), True)
+    assert "splits are not used, because 20 of its 22" in load(DataConfig(path=tmp_path), CARD).notes[0]
+
+
+@pytest.mark.parametrize(
+    ("readme", "versions"),
+    [("to create 3 versions of each source image:", 3), ("No image augmentation techniques were applied.", 1)],
+)
+def test_more_files_of_a_name_than_versions_are_different_pictures(tmp_path, readme, versions):
+    (tmp_path / "README.roboflow.txt").write_text(readme)
+    write_copies(tmp_path / "train", range(4), versions, "frame")
+    write_copies(tmp_path / "train", [6], versions)
+    write_copies(tmp_path / "valid", range(4, 6), 1, "frame")
+    assert sides(tmp_path) == [sorted([*range(4)] * versions + [6]), [4, 5]]
 
 
 def test_uploads_that_share_a_name_all_stay_on_one_side(tmp_path):
@@ -241,3 +254,23 @@ def test_places_show_splits_and_copies_but_a_short_recording_is_neither(tmp_path
     sounds = card(classes=2, class_names=NAMES, shape=(10,))
     write_copies(tmp_path / "copies", range(4))
     assert [is_export("plain", sounds), is_export("export", sounds), is_export("copies", CARD)] == [False, True, True]
+
+
+@pytest.mark.parametrize("pattern", ["train/{label}/{number}.png", "all/train/{label}/{number}.png"])
+def test_held_out_split_without_classes_is_ignored(tmp_path, pattern):
+    write(tmp_path, pattern, range(20))
+    write(tmp_path, pattern.replace("train/{label}", "test"), range(20, 50))
+    training, held_out = sides(tmp_path)
+    assert (sorted(training + held_out), bool(held_out)) == (list(range(20)), True)
+    data = load(DataConfig(path=tmp_path))
+    assert set(data.names) == set(NAMES)
+    assert "ignored 30 files of a held-out split that has no classes" in data.notes[0]
+
+
+def test_classifier_is_told_that_an_export_has_boxes(tmp_path):
+    for name in ("train", "valid"):
+        write(tmp_path, name + "/images/{number}.png", range(2))
+        (tmp_path / name / "labels").mkdir()
+        (tmp_path / name / "labels/0.txt").write_text("0 .5 .5 .2 .2")
+    with pytest.raises(DataError, match="with boxes, but the model is not an object detector"):
+        sides(tmp_path)
