@@ -30,7 +30,7 @@ from fleetfed.shared.data.formats.folders.labeling import Decoder, Label, Labeli
 from fleetfed.shared.data.formats.listing import Entry
 from fleetfed.shared.data.splitting.split_names import split_named
 from fleetfed.shared.data.text.lines import read_blocks
-from fleetfed.shared.data.text.numbers import DecimalMarks, DoubtError, is_gap, parse_number, to_float
+from fleetfed.shared.data.text.numbers import DecimalMarks, DoubtError, is_gap, parse_number
 from fleetfed.shared.data.text.table import TextTable, explain_missing
 from fleetfed.shared.errors import DataError, DataProblem
 
@@ -65,11 +65,12 @@ def _has_table(directory: Path, config: DataConfig, *, needs_labels: bool = Fals
 
 
 def _is_number(cell: str) -> bool:
+    """Return whether a cell is a number in digits. A word such as ``on`` may be a class."""
     try:
-        to_float(cell.replace(",", "."))
+        parse_number(cell, ".")
     except ValueError:
         return False
-    return True
+    return any(map(str.isdecimal, cell))
 
 
 class ListedTargets(Labeling):
@@ -153,14 +154,20 @@ class ListedTargets(Labeling):
     def class_name(self, entry: Entry) -> str:
         """Return a file's only label, unless it is a number or a mark for a gap. A word such as ``none`` is a name."""
         cells = min(self._rows.get(entry[0], ()), default=())
-        if len(cells) != 1 or _is_number(cells[0]):
+        if len(cells) != 1 or self._is_numeric or _is_number(cells[0]):
             return ""
         is_word = cells[0].isalpha() and cells[0].upper() != "NA"
-        return cells[0] if not is_gap(cells[0]) or (is_word and not self._has_numbers) else ""
+        return cells[0] if not is_gap(cells[0]) or (is_word and not self._number_share) else ""
 
     @cached_property
-    def _has_numbers(self) -> bool:
-        return any(_is_number(cell) for rows in self._rows.values() for cells in rows for cell in cells)
+    def _number_share(self) -> float:
+        are_numbers = [_is_number(cell) for rows in self._rows.values() for cells in rows for cell in cells]
+        return sum(are_numbers) / max(len(are_numbers), 1)
+
+    @property
+    def _is_numeric(self) -> bool:
+        """Whether most labels are numbers, so that a cell such as ``#DIV/0!`` is a fault and not a class."""
+        return 2 * self._number_share > 1
 
     def read(self, entry: Entry, decoder: Decoder) -> Label:
         """Return a class, or a number for each label column."""
@@ -173,13 +180,14 @@ class ListedTargets(Labeling):
             raise DataError(DataProblem.UNFIT, f"{self.folder.directory / table}: {entry[0].name}: {error}") from None
 
     def _parse(self, cells: tuple[str, ...], table: Path) -> float | list[float]:
-        if len(cells) == 1 and self.targets.labels_are_classes:
+        is_single = len(cells) == 1 and self.targets.labels_are_classes
+        if is_single and (self.targets.card or not self._is_numeric):
             self.targets.check_decoded(cells[0])
             return self.targets.number(cells[0], count=0)
         numbers = list(map(parse_number, cells, self._marks[table]))
         if not all(abs(number) <= float(np.finfo(np.float32).max) for number in numbers):
             raise ValueError("a target is missing or too large. Correct it, or remove the row")
-        return numbers
+        return numbers[0] if is_single else numbers
 
     def notes(self) -> Iterator[str]:
         """Yield notes on the files and rows that are not used."""

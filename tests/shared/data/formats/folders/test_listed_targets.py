@@ -99,3 +99,14 @@ def test_word_for_a_gap_is_a_class_among_names(root, labels, names):
     rows = (f"{number}.png,{label}\n" for number, label in enumerate(labels.split()))
     (root / "log.csv").write_text("image,label\n" + "".join(rows))
     assert FolderFormat(ListedTargets).class_names(DataConfig(), root) == names
+
+
+@pytest.mark.parametrize("fault", ["(0.30)", "0.30-", "n/a", "#DIV/0!"])
+def test_numbers_are_read_alike_with_and_without_a_model(root, fault):
+    labels = ["0.5", "\N{MINUS SIGN}0.25", fault, "1", "2"]
+    rows = (f"{number}.png,{label}\n" for number, label in enumerate(labels))
+    (root / "log.csv").write_text("image,label\n" + "".join(rows), encoding="utf-8")
+    for model_card in (STEERING, None):
+        data = load(DataConfig(path=root), model_card)
+        assert (pairs(data), list(data.names), "2.png" in data.notes[0]) == ({0: 0.5, 1: -0.25, 3: 1, 4: 2}, [], True)
+    assert not FolderFormat(ListedTargets).class_names(DataConfig(), root)
