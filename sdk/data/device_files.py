@@ -9,15 +9,17 @@ from typing import Final
 from fleetfed.shared.data.formats import listing, registry
 from fleetfed.shared.data.formats.folders.boxes.class_lists import may_have_names
 from fleetfed.shared.data.formats.folders.classes import ClassDirectories, check_no_split, has_splits_without_classes
-from fleetfed.shared.data.formats.folders.folder import is_media, is_metadata
+from fleetfed.shared.data.formats.folders.folder import is_media, is_metadata, subdirectories
+from fleetfed.shared.data.formats.folders.labeling import Labeling
 from fleetfed.shared.data.formats.folders.reader import FolderFormat
 from fleetfed.shared.data.names import first_names
-from fleetfed.shared.data.splitting.split_names import splits_among
+from fleetfed.shared.data.splitting.split_names import is_held_out_name, splits_among
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire import limits
 
 VALIDATION_STEM: Final = "validation"
 _RESERVED_DEVICE_NAMES: Final = frozenset({"broker", "coordinator", "keys", "logs", "operator", "watcher"})
+_TEXT_SUFFIXES: Final = (".txt", ".log", ".dat")
 _PROJECT_SUFFIXES: Final = (".tflite", ".lite", ".card", ".keras", ".h5", ".toml", ".py", ".ipynb", ".md")
 """People keep such files beside their data, and nobody expects them to be a device."""
 
@@ -59,6 +61,12 @@ def device_files(directory: Path) -> dict[str, Path]:
             f"{directory}: {first_names(splits)} are splits, not devices. Pass only the training data. If they are "
             "devices, rename them"
         )
+    for name, path in paths_by_device.items():
+        if is_held_out_name(name):
+            raise ConfigError(
+                f"{path} is a split, not a device. To validate on it, rename it to "
+                f"{VALIDATION_STEM + path.name.removeprefix(_stem(path))}. If it is a device, give it another name"
+            )
     check_no_split(directory, "devices, rename them")
     return paths_by_device
 
@@ -78,6 +86,8 @@ def note_left_out(directory: Path) -> list[str]:
     used = {*_device_sources(directory), validation_file(directory)}
     names = [path.name for path in listing.children(directory) if path not in used and _may_be_data(path)]
     note = f"{directory}: no device is made of {', '.join(map(repr, names))}. See the formats in docs/how-to/data.md"
+    if texts := [name for name in names if registry.data_suffix(Path(name)) in _TEXT_SUFFIXES]:
+        note += f". If a file such as {texts[0]!r} is a device's table, rename it to end in .csv"
     return [note] if names else []
 
 
@@ -92,7 +102,7 @@ def _device_sources(directory: Path) -> list[Path]:
     media_directories = sum(_has_media(path) or _has_classes(path) for path in paths)
     if len(data_files) > media_directories:
         return data_files
-    sources = [path for path in paths if path.is_dir() and (registry.is_single_source(path) or _has_classes(path))]
+    sources = [path for path in paths if path.is_dir() and (_has_export(path) or _has_classes(path))]
     if any(map(_is_class, sources)):
         return []
     if sources or media_directories or any(map(is_media, paths)):
@@ -100,12 +110,22 @@ def _device_sources(directory: Path) -> list[Path]:
     return [path for path in paths if registry.data_suffix(path) and _may_be_data(path)]
 
 
+def _has_export(directory: Path) -> bool:
+    """Return whether a directory is a single source, or has only an export, as an unpacked archive does."""
+    if registry.is_single_source(directory):
+        return True
+    paths = subdirectories(directory)
+    return len(paths) == 1 and bool(_labelings(paths[0])) and not _is_class(paths[0])
+
+
+def _labelings(directory: Path) -> list[type[Labeling]]:
+    """Return the formats in which a directory is one export."""
+    return [each.labeling for each in registry.FORMATS if isinstance(each, FolderFormat) and each.is_export(directory)]
+
+
 def _is_class(directory: Path) -> bool:
     """Return whether a directory has splits, but no labels other than its own name."""
-    formats = [
-        each.labeling for each in registry.FORMATS if isinstance(each, FolderFormat) and each.is_export(directory)
-    ]
-    return formats == [ClassDirectories] and has_splits_without_classes(directory)
+    return _labelings(directory) == [ClassDirectories] and has_splits_without_classes(directory)
 
 
 def _stem(path: Path) -> str:

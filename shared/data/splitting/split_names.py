@@ -30,6 +30,12 @@ def split_named(name: str) -> Split | None:
     return next((split for split in Split if match and match[split.name]), None)
 
 
+def is_held_out_name(name: str) -> bool:
+    """Return whether a name means a held-out split even on its own. ``lab-test`` and ``test2`` may be anything."""
+    match = _NAME_PATTERN.fullmatch(name.lower())
+    return match is not None and not (match["TRAINING"] or match["prefix"] or name[-1].isdecimal())
+
+
 def splits_among(names: Iterable[str]) -> dict[str, Split]:
     """Return the splits among the names of a directory's entries.
 
