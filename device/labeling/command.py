@@ -24,7 +24,9 @@ def read_card(model: Path) -> ModelCard:
     try:
         return ModelCard.decode(file.read_bytes())
     except (OSError, RemoteProtocolError) as error:
-        remedy = "Pass --model with the device's release directory, or with a file from `fleetfed model build`"
+        remedy = (
+            "Pass --model with the device's release directory, or with the .tflite that `fleetfed model build` wrote"
+        )
         raise ConfigError(f"cannot read the model's classes from {file}: {error}. {remedy}") from error
 
 
@@ -44,7 +46,7 @@ def serve(config: DataConfig, card: ModelCard, port: int) -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     console.print_lines(
-        f"Label the inputs of {card.name} at {server.address}",
+        f"Label the inputs in {desk.path} for {card.name} at {server.address}",
         f"From another machine, first run: ssh -N -L {server.port}:{HOST}:{server.port} {socket.gethostname()}",
         "Each label is saved at once. Press Ctrl-C when you are done.",
     )

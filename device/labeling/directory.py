@@ -25,6 +25,10 @@ from fleetfed.shared.system.files import DISK
 INBOX_NAME: Final = ".inbox"
 
 
+class ChangedError(ConfigError):
+    """Raised if an input is not as the page last saw it."""
+
+
 def inbox_files(directory: Path) -> list[Path]:
     """Return the pictures and recordings that wait in a directory's inbox, by name."""
     return [path for path in listing.peek(directory / INBOX_NAME) if is_media(path) and not path.is_symlink()]
@@ -86,6 +90,8 @@ class Directory:
         directory = self._path / INBOX_NAME if number is None else self._directory_of(number)
         if directory == place.parent:
             return place
+        if not place.exists():
+            raise ChangedError(f"{place.name} was deleted meanwhile")
         moved = place.rename(free_path(directory, place.name))
         # A new label counts as a new example, and must not be the first to make room.
         with suppress(PermissionError):

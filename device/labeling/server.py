@@ -19,6 +19,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from fleetfed.device.labeling.desk import Desk
+from fleetfed.device.labeling.directory import ChangedError
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import web_page
 
@@ -71,7 +72,7 @@ class _Handler(BaseHTTPRequestHandler):
         elif (self.command, self.path) == ("GET", "/"):
             self._send(HTTPStatus.OK, self.server.page, "text/html")
         elif not hmac.compare_digest(self.headers.get("X-Token", "").encode(), self.server.token.encode()):
-            self._send(HTTPStatus.FORBIDDEN, "the token is wrong. Open the whole address that the command has printed")
+            self._send(HTTPStatus.FORBIDDEN, "each run of the command has a new address. Open the whole of the latest")
         elif not (length.isascii() and length.isdecimal() and len(length) < 12 and int(length) <= _MAX_FILE_MIB << 20):
             self._send(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a file may have at most {_MAX_FILE_MIB} MiB")
         else:
@@ -84,7 +85,7 @@ class _Handler(BaseHTTPRequestHandler):
             with self.server.lock:
                 result = self._perform(body)
         except (FleetFedError, OSError, ValueError) as error:
-            self._send(HTTPStatus.BAD_REQUEST, str(error))
+            self._send(HTTPStatus.CONFLICT if isinstance(error, ChangedError) else HTTPStatus.BAD_REQUEST, str(error))
         else:
             self._send(HTTPStatus.OK, json.dumps(result), "application/json")
 
@@ -95,7 +96,8 @@ class _Handler(BaseHTTPRequestHandler):
                 return desk.state()
             case "GET", "/view", {"id": number}:
                 return desk.view(int(number))
-            case "POST", "/label", {"id": number, "label": label}:
+            case "POST", "/label", {"id": number, "label": label, "before": before}:
+                desk.check_unchanged(int(number), None if before == "null" else int(before))
                 desk.label(int(number), None if label == "null" else int(label))
             case "POST", "/file", {"name": name}:
                 return desk.add_file(name, body)

@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.labeling import views
-from fleetfed.device.labeling.directory import inbox_files
+from fleetfed.device.labeling.directory import ChangedError, inbox_files
 from fleetfed.device.serving import example_file, sample
 from fleetfed.device.serving.example_file import Example
 from fleetfed.device.serving.sampler import Sampler
@@ -23,7 +23,7 @@ from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.data.formats.folders.folder import is_picture
 from fleetfed.shared.data.formats.folders.pictures import Pictures
 from fleetfed.shared.data.formats.folders.sound import Sound
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, DataError
 from fleetfed.shared.model.card import ModelCard
 
 Place = Path | str | int
@@ -67,7 +67,7 @@ class Store:
                 (place, _example_id(connection, place)),
             ).fetchone()
         if row is None:
-            raise ConfigError(_GONE_MESSAGE)
+            raise ChangedError(_GONE_MESSAGE)
         preview = example_store.unpack(row[1]) if row[1] else {}
         return [views.of_preview(preview)] if preview else views.of_example(example_store.unpack(row[0]), self._card)
 
@@ -84,7 +84,7 @@ class Store:
             elif not sample.label(connection, self._path, key, self._targets(number, stored), time.time()):
                 key = 0
             if not key:
-                raise ConfigError(_GONE_MESSAGE)
+                raise ChangedError(_GONE_MESSAGE)
         if isinstance(place, Path):
             place.unlink(missing_ok=True)
         return key
@@ -109,10 +109,21 @@ class Store:
         path.unlink()
         return key
 
+    def _decoder(self, path: Path) -> Pictures | Sound:
+        expected, *others = self._card.inputs
+        takes_pictures = expected.pixel_rule is not None and expected.pixel_rule.is_known
+        with suppress(DataError):
+            if not others and (takes_pictures or self._config.processing or not is_picture(path)):
+                return (Pictures if is_picture(path) else Sound)(self._config, Targets(self._card), [path])
+        problem = f"the model's card does not say how a {path.suffix} file becomes its input"
+        raise ConfigError(f'{problem}. Use "Keep the next input" instead')
+
     def _take_in(self, connection: sqlite3.Connection, path: Path) -> str:
         """Put a file into the sample as raw data, which the device reads as it would the file. Return its key."""
+        if not path.exists():
+            raise ChangedError(f"{path.name} was deleted meanwhile")
         preview = example_store.pack(views.preview_of_file(path))
-        decoder = (Pictures if is_picture(path) else Sound)(self._config, Targets(self._card), [path])
+        decoder = self._decoder(path)
         if decoder.count(path) > 1:
             raise ConfigError(f"{path.name} is longer than one input of the model. Cut out the part that has the class")
         (x,) = decoder.decode(path, 0)["x"]

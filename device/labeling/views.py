@@ -63,7 +63,7 @@ def of_example(example: Example, card: ModelCard) -> list[View]:
     for expected in card.inputs:
         stored = next(iter(arrays.values())) if len(arrays) == 1 else arrays.get(expected.name, np.empty(0))
         if (x := reshape_examples(stored[None], expected.shape)) is None:
-            raise ConfigError(f"this input has shape {stored.shape}, but the model takes {expected.shape}")
+            raise ConfigError(f"this input has shape {stored.shape}, but the model takes {expected.shape}. See --model")
         if OFFERED_ARRAY_NAME in example:
             x = real_values(x, expected, "the sample")
         views.append(_of_values(x[0], expected, [each.name for each in card.series.channels] if card.series else []))

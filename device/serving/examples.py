@@ -49,7 +49,8 @@ class Examples:
         keep_per_class: The maximum number of examples of each class, so that frequent classes do not displace rare
             ones. A class is a name, an index or a one-hot vector. Other labels cause a warning.
         sample_size: The number of inputs in the sample of `offer`; 100 in a new store. Successors for those that
-            expire are stored too: usually 1.3 times as many, and at most six times as many.
+            expire are stored too: usually 1.3 times as many, and at most six times as many. Up to six
+            days of inputs share their successors, so a burst lowers its neighbors' chance once it has expired.
         sample_days: The number of days after which an unlabeled input expires; 30 in a new store. A lower
             ``keep_days`` applies too, and counts from the offer.
         sample_mib: The most that all unlabeled inputs and previews may take, in MiB; 128 in a new store.

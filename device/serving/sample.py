@@ -156,7 +156,8 @@ def relabel(connection: sqlite3.Connection, directory: Path, example_id: int, ta
     if (row := connection.execute("SELECT time, arrays FROM examples WHERE id = ?", (example_id,)).fetchone()) is None:
         return None
     connection.execute("DELETE FROM examples WHERE id = ?", (example_id,))
-    new_id = example_file.insert(connection, directory, [example_store.unpack(row[1]) | targets], row[0])
+    arrays = {name: x for name, x in example_store.unpack(row[1]).items() if not example_file.is_label(name)}
+    new_id = example_file.insert(connection, directory, [arrays | targets], row[0])
     connection.execute("UPDATE labeled_offers SET example = ? WHERE example = ?", (new_id, example_id))
     return new_id
 

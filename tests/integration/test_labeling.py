@@ -150,6 +150,9 @@ async def test_page_skips_undoes_searches_and_reviews_by_keyboard_on_a_phone(tmp
         await press(page, "0")
         await page.set_input_files("#file", tmp_path / "rare.png")
         await page.get_by_text("added.png").wait_for()
-        await press(page, "7")
+        await page.get_by_role("button", name="part 7", exact=True).click()
+        await settled(page)
+        for key in ("Space", "Enter"):
+            await press(page, key)
         assert labeled() == ["0/b.png", "part 7/added.png", "part 99/c.png"]
         assert await page.text_content("#needed") == "3 labeled, 17 more needed"

@@ -2,14 +2,15 @@
 
 const KEYS = "0123456789abcdefghijklmnopqrstuvwxyz";
 const MAX_SHOWN_CLASSES = 72;
-const MIN_SEARCHED_CLASSES = 13;
 const REQUEST_SECONDS = 60;
+const CONFLICT = 409;
 
 let state = { classes: [], inputs: [], wanted: 0 };
 let keys = [];
 let current = null;
 let isVisible = false;
 let isBusy = false;
+let isWaiting = false;
 /** The inputs that were skipped or reviewed, and the steps that can be undone. */
 const passed = new Set();
 const steps = [];
@@ -19,7 +20,7 @@ async function call(method, path, query = {}, body = undefined) {
   const response = await fetch(`${path}?${new URLSearchParams(query)}`, { method, headers, body }).catch(() => {
     throw new Error("the device does not answer. Check that the command and the tunnel still run");
   });
-  if (!response.ok) throw new Error(await response.text());
+  if (!response.ok) throw new Error(await response.text(), { cause: response.status });
   return response.json();
 }
 
@@ -104,7 +105,6 @@ async function load() {
   keys = own.map((name, index) => (name.length === 1 && own.indexOf(name) === index ? name : free.shift()));
   byId("model").textContent = state.model;
   byId("request").hidden = !state.canRequest;
-  byId("search").hidden = state.classes.length < MIN_SEARCHED_CLASSES;
   const choices = state.classes.map(({ name, index }) => [index, `Review: ${name}`]);
   const options = [["", "Unlabeled inputs"], ["all", "Review all labels"], ...choices];
   if (!byId("mode").length) fill(byId("mode"), options.map(([value, text]) => element("option", { value }, text)));
@@ -113,7 +113,7 @@ async function load() {
 async function save(id, index) {
   const input = state.inputs.find((each) => each.id === id);
   if (!input) throw new Error("this input is no longer there");
-  if (input.label !== index) await call("POST", "label", { id, label: index });
+  if (input.label !== index) await call("POST", "label", { id, label: index, before: input.label });
   if (input.label !== null) state.classes[input.label].count--;
   if (index !== null) state.classes[index].count++;
   input.label = index;
@@ -123,7 +123,14 @@ async function save(id, index) {
 async function label(index) {
   if (!isVisible) return;
   const { id, label: before } = current;
-  await save(id, index);
+  // A button that kept the focus would give the next input its class at Enter or the space bar.
+  document.activeElement.blur();
+  try {
+    await save(id, index);
+  } catch (error) {
+    if (error.cause === CONFLICT) await load().then(() => show());
+    throw error;
+  }
   if (isReviewing()) passed.add(id);
   steps.push({ id, before });
   byId("search").value = "";
@@ -163,9 +170,10 @@ async function addFile() {
 
 async function requestInput() {
   await load();
-  say("Waiting for the application's next input…");
+  say("Waiting for the next input of the application, which must be running. Any key or tap cancels.");
   await call("POST", "request", { wanted: true });
-  for (let waited = 0; waited < 2 * REQUEST_SECONDS; waited++) {
+  isWaiting = true;
+  for (let waited = 0; isWaiting && waited < 2 * REQUEST_SECONDS; waited++) {
     await new Promise((resolve) => setTimeout(resolve, 500));
     const known = new Set(state.inputs.map(({ id }) => id));
     await load();
@@ -174,7 +182,7 @@ async function requestInput() {
     if (first?.label === null && !known.has(first.id)) return showAdded(first.id);
   }
   await call("POST", "request", { wanted: false });
-  throw new Error("the application has offered no input. Check that it runs");
+  say("The application has offered no input.");
 }
 
 function onKey(event) {
@@ -196,6 +204,9 @@ function onKey(event) {
 }
 
 document.addEventListener("keydown", onKey);
+for (const name of ["keydown", "pointerdown"]) document.addEventListener(name, () => (isWaiting = false));
+// After a click, the space bar must play the sound, and not press that button again.
+document.addEventListener("mousedown", (event) => event.target.closest("button") && event.preventDefault());
 byId("undo").onclick = () => act(undo);
 byId("skip").onclick = () => act(skip);
 byId("search").oninput = showControls;

@@ -23,6 +23,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.pixels import Pixels
 from tests.shared.data.examples import card, write_image
 
 CARD = card(class_names=("cat", "../dog", "test"))
@@ -78,8 +79,10 @@ def test_only_the_holder_of_the_token_on_this_machine_gets_anything(tmp_path):
             assert ask("GET", "/view?id=1", **changes)[0] == ask("POST", "/label?id=1&label=0", **changes)[0] == 403
         assert ask("POST", "/label?id=1&label=0", Origin=None)[0] == 403
         assert ask("POST", "/file?name=a.png", **{"Content-Length": str(1 << 30)})[0] == 413
-        for target in ("/label?id=1&label=3", "/label?id=9&label=0", "/label?id=../a&label=0", "/file?name=a.py"):
+        for target in ("/label?id=1&label=3&before=null", "/label?id=../a&label=0&before=null", "/file?name=a.py"):
             assert ask("POST", target)[0] == 400
+        for stale in ("/label?id=9&label=0&before=null", "/label?id=1&label=0&before=2"):
+            assert ask("POST", stale)[0] == 409
         assert ask("GET", "/label?id=1&label=0")[0] == 400
         tunnel = {"Host": "localhost:9999", "Origin": "http://localhost:9999"}
         assert json.loads(ask("GET", "/state", **tunnel)[1])["inputs"] == [{"id": 1, "label": None}]
@@ -135,6 +138,8 @@ def test_a_store_refuses_a_file_that_it_would_store_wrongly(tmp_path):
     soundfile.write(file := io.BytesIO(), np.zeros(16_000), 8000, format="wav")
     with pytest.raises(ConfigError, match="longer than one input"):
         desk_of(tmp_path / "sound", card(shape=(8000,), sample_rate=8000)).add_file("a.wav", file.getvalue())
+    with pytest.raises(ConfigError, match=r"does not say how a \.png file"):
+        desk_of(tmp_path / "sound", card(shape=(49, 10, 1), pixels=Pixels())).add_file("a.png", png())
     assert not list(tmp_path.glob("*/.inbox/*"))
 
 
