@@ -16,8 +16,8 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.inputs_outputs import MAX_SAMPLE_RATE
 from fleetfed.shared.system import extras
 
-_MIN_CLIP_SECONDS: Final = 0.25
-"""An input without a sample rate that would hold less sound than this takes flattened features."""
+_MIN_CLIP_SAMPLES: Final = 4000
+"""A quarter of a second at 16 kHz. A shorter input without a sample rate takes flattened features."""
 _MAX_CHANNELS: Final = 8
 
 
@@ -37,9 +37,9 @@ def _required_rate(config: DataConfig, card: ModelCard | None) -> int:
     return model_rate or config.sample_rate
 
 
-def _check_takes_samples(card: ModelCard, clip: Shape, rate: int) -> None:
-    """Raise `DataError` if an input has the shape of features. A short clip counts only if ``rate`` is not 0."""
-    is_short = bool(clip) and card.has_strict_inputs and clip[0] < _MIN_CLIP_SECONDS * rate
+def _check_takes_samples(card: ModelCard, clip: Shape, *, has_rate: bool) -> None:
+    """Raise `DataError` if an input has the shape of features."""
+    is_short = bool(clip) and card.has_strict_inputs and not has_rate and clip[0] < _MIN_CLIP_SAMPLES
     if card.inputs and (is_short or not clip or clip[1] > _MAX_CHANNELS):
         raise DataError(
             DataProblem.UNFIT,
@@ -82,7 +82,7 @@ class Sound:
         card = targets.card
         required_rate = _required_rate(config, card)
         if card and not config.processing and not config.shape:
-            _check_takes_samples(card, self._shape, 0 if required_rate else rate)
+            _check_takes_samples(card, self._shape, has_rate=bool(required_rate))
         if card and card.has_strict_inputs and not required_rate and not config.processing:
             raise DataError(
                 DataProblem.UNFIT,
