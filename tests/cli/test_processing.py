@@ -1,4 +1,4 @@
-"""``--processing`` applies an application's preprocessing to files, and its code stays where it is."""
+"""Covers ``--processing``, which applies an application's preprocessing to files. Its code stays where it is."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""The package's script with an upgrade's settings. Its paths lie in a directory, and its programs are stubs."""
+"""Covers the package's script with an upgrade's settings. Its paths lie in a directory, and its programs are stubs."""
 
 import os
 import re

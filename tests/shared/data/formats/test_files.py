@@ -1,4 +1,4 @@
-"""Files as devices have them: each is read as what it means, or rejected with its place and what to do."""
+"""Covers files as devices have them: each is read as what it means, or rejected with its place and what to do."""
 
 from __future__ import annotations
 

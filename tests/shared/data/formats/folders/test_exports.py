@@ -1,4 +1,4 @@
-"""The splits, copies and classes of a classifier's exports."""
+"""Covers the splits, copies and classes of a classifier's exports."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Directories of real image and audio files."""
+"""Covers directories of real image and audio files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every form of log gives the same windows."""
+"""Covers every form of log: each gives the same windows."""
 
 from __future__ import annotations
 

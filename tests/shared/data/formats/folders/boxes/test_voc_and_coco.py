@@ -1,4 +1,4 @@
-"""Pascal VOC's XML files and COCO's JSON files give the same boxes as YOLO's."""
+"""Covers Pascal VOC's XML files and COCO's JSON files, which give the same boxes as YOLO's."""
 
 import json
 import re
