@@ -34,6 +34,7 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Callable
+from dataclasses import replace
 from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
@@ -141,6 +142,7 @@ def main() -> None:
     parser.add_argument("--rows", nargs="+", default=list(ROWS), help=f"patterns that select from: {', '.join(rows)}")
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--rounds", type=int, help="instead of the three to ten of each row")
+    parser.add_argument("--unpaced", action="store_true", help="train one epoch a round, at the card's fixed rate")
     options = parser.parse_args()
     names = [name for name in rows if any(fnmatch(name, pattern) for pattern in options.rows)]
     if not names:
@@ -156,6 +158,8 @@ def main() -> None:
             original = job.judge(job.file.read_bytes())
             show("original", original)
             start = fleetfed.build(job.file, **job.options)
+            if options.unpaced:
+                start = replace(start, card=replace(start.card, follows_recipe=False))
             results = []
             for seed in options.seeds:
                 run = fleetfed.simulate(

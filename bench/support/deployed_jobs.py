@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from xml.etree import ElementTree
 
 import numpy as np
+import yaml
 from ai_edge_litert.interpreter import Interpreter
 from PIL import Image, ImageFilter
 
@@ -100,6 +101,8 @@ def detector(
         for number, path in enumerate(photos.pop(pictures)):
             device = number * DEVICES // TRAINING_PICTURES[pictures]
             _copy_photo(path, directory / (f"fleet/{device}" if device < DEVICES else "test"), number, label)
+    if family in (YOLO, YOLO_640):
+        _write_class_names(source / family.file, directory / "fleet")
     if tests_elsewhere:
         shutil.rmtree(directory / "test")
         _write_tracon(source / "tracon", directory / "test", label)
@@ -281,6 +284,15 @@ def sound(source: Path, directory: Path) -> Job:
         return Answers(right, trained.sum() - right, len(clips), kept, others.sum() - kept)
 
     return Job(original, {}, directory, 5, judge)
+
+
+def _write_class_names(file: Path, fleet: Path) -> None:
+    """Tell each device that its labels have the numbers of the names that Ultralytics has packed into the file."""
+    with zipfile.ZipFile(file) as archive:
+        # YAML reads both forms that Ultralytics writes: JSON, and a Python dictionary.
+        names = yaml.safe_load(archive.read(archive.namelist()[0]))["names"]
+    for device in fleet.iterdir():
+        (device / "classes.txt").write_text("".join(f"{name}\n" for name in names.values()))
 
 
 def _write_thermal(source: Path, directory: Path, most: int) -> None:

@@ -136,6 +136,8 @@ def against_steps(options: argparse.Namespace, directory: Path) -> Iterator[Row]
     with zipfile.ZipFile(options.data / "cameras/cones.zip") as archive:
         names = [name for name in archive.namelist() if Path(name).stem.isdigit() and int(Path(name).stem) < PICTURES]
         archive.extractall(directory / "yolov8n", names)
+    # The cones stand in for the class that the model trains.
+    (directory / "yolov8n" / "classes.txt").write_text("person\n")
     for name, limit in (("resnet8", 1.5), ("yolov8n", 5.0)):
         run = build(options.data, name)
         for title, settings in SETTINGS.items():
