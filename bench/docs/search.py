@@ -4,7 +4,9 @@
 
 Each question is the title or a sentence of a public issue of Flower or NVFLARE, shortened and without the product's
 name. Chromium types it into the search box. It counts as answered if one of the first three results shows a link to a
-section that answers it. Links that are folded away under "more on this page" do not count.
+section that answers it. A page that is found by one of its tags is shown without a section, so the link to that page
+counts too. The summary also gives the count without those. Links that are folded away under "more on this page" do not
+count.
 """
 
 from __future__ import annotations
@@ -45,11 +47,17 @@ def search(page: Page, site_url: str, question: str) -> list[list[str]]:
     page.wait_for_timeout(300)
     return [
         [
-            link.evaluate("a => a.pathname.slice(1, -1) + a.hash")
+            link.evaluate("a => (a.pathname.slice(1, -1) || 'index') + a.hash")
             for link in result.locator("> a.md-search-result__link").all()
         ]
         for result in page.locator(".md-search-result__item").all()[:RESULTS_READ]
     ]
+
+
+def is_answer(links: list[str], answers: list[str]) -> bool:
+    """Return whether a result links to one of the answers, or shows only the page of one."""
+    pages = {answer.partition("#")[0] for answer in answers}
+    return bool(set(links) & set(answers)) or (len(links) == 1 and links[0] in pages)
 
 
 def main() -> int:
@@ -63,14 +71,16 @@ def main() -> int:
         page = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]).new_page()
         for group, questions in tomllib.loads(QUESTIONS.read_text()).items():
             answered[group] = 0
+            exact = 0
             for question in questions:
                 results = search(page, f"http://127.0.0.1:{server.server_port}/", question["text"])
-                ranks = [rank for rank, links in enumerate(results, 1) if set(links) & set(question["answers"])]
+                ranks = [rank for rank, links in enumerate(results, 1) if is_answer(links, question["answers"])]
                 answered[group] += bool(ranks)
+                exact += any(set(links) & set(question["answers"]) for links in results)
                 print(f"{ranks[0] if ranks else '-'}  {question['text']}")
                 for links in results:
                     print("     ", *links)
-            print(f"{group}: {answered[group]} of {len(questions)} answered\n")
+            print(f"{group}: {answered[group]} of {len(questions)} answered, {exact} of them with the exact link\n")
         server.shutdown()
     return int(answered["main"] < MIN_ANSWERED)
 
