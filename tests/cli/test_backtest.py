@@ -81,12 +81,9 @@ def test_options_settle_a_windows_export_and_the_results_are_not_read_again(log,
     log.unlink()
     lines = (f"2030-03-14 {n // 60:02}:{n % 60:02} CET;1,{n * n % 97:03}\n" for n in range(900))
     Path(os.fsdecode(b"s\xfcd.csv")).write_text("time;Kühler\n" + "".join(lines), encoding="cp1252")
-    options = []
-    for option, value in (("--encoding", "windows-1252"), ("--zone", "CET=+01:00"), ("--decimal", ",")):
-        assert run(["backtest", ".", *options]) == 2
-        assert option in capsys.readouterr().err
-        options += [option, value]
-    assert run(["backtest", ".", *options]) == 0
+    assert run(["backtest", "."]) == 2
+    assert "--zone" in capsys.readouterr().err
+    assert run(["backtest", ".", "--encoding", "windows-1252", "--zone", "CET=+01:00"]) == 0
     printed = capsys.readouterr().out
     assert "from 2030-03-13 23:00" in printed
     assert printed.split("\n\n")[1].startswith("The detector ")

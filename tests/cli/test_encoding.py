@@ -16,7 +16,8 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(0)
     rows = "".join(",".join(f"{value:.2f}" for value in rng.random(64)) + f",{n % 10}\n" for n in range(40))
-    text = ",".join(f"größe{n}" for n in range(64)) + ",label\n" + rows
+    # Without their encoding, these names are not distinct.
+    text = ",".join(f"{letter}{n}" for letter in "äö" for n in range(32)) + ",label\n" + rows
     Path("data").mkdir()
     for name in "abc":
         Path(f"data/{name}.csv").write_text(text, encoding="cp1252")

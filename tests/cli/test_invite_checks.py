@@ -1,4 +1,4 @@
-"""`fleetfed invite` replaces no server whose successor could not take over, with a real enrollment service."""
+"""Covers that `fleetfed invite` replaces no server whose successor could not take over, with a real hub."""
 
 from __future__ import annotations
 

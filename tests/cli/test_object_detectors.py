@@ -31,6 +31,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_check_draws_a_label_at_its_place_into_a_new_file_and_accepts_a_low_score(capsys) -> None:
     write_files(Path(), pictures=1)
     write_export(Path("own"), squares(1)[0], np.array([[[0, 0.75, 0.25, 0.25, 0.25]]]), names="")
+    Path("own/classes.txt").write_text("person\n")
     Path("boxes-1.png").write_text("mine")
     code, said = call(capsys, *CHECK, "--data", "own")
     assert code == 0, said

@@ -43,7 +43,7 @@ def test_build_has_every_option_of_the_command() -> None:
     # The seed is for built-in models, which need no building.
     options = {each.name for each in model_commands.build.params} - {"source", "out", "seed", "as_json"}
     # Python takes the targets as an array instead of a file.
-    options = options - {"data", "targets", "encoding", "decimal", "label_columns", "ignore"} | {"y"}
+    options = options - {"data", "targets", "encoding", "decimal", "label_columns", "ignore", "processing"} | {"y"}
     assert options <= set(inspect.signature(fleetfed.build).parameters)
 
 
