@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.cli.revoke_plan import RevocationPlan
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.sdk.client.hub import Hub
+from fleetfed.sdk.client.revoke_plan import RevocationPlan
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.trust.admission import label_of, number_of
 from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, RevokedSerials
