@@ -11,7 +11,7 @@ from typing import Any, Final
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.options import operator_is_named, operator_option
+from fleetfed.cli.options.common import operator_is_named, operator_option
 from fleetfed.shared import toml_text
 from fleetfed.shared.audit.check import check_anchor, read_logs
 from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditEntry, AuditReport
@@ -187,7 +187,7 @@ def _verdict(path: Path, report: AuditReport) -> str:
 def _download(operator: Path, directory: Path) -> dict[Path, Identity | None]:
     """Copy the coordinator's logs to ``directory``; map the current log's path to the operator's identity."""
     # Imported late, because reading a local log needs no MQTT client.
-    from fleetfed.cli.control import connected
+    from fleetfed.cli.options.control import connected
     from fleetfed.sdk.client.audit import download_audit_log
     from fleetfed.sdk.client.control import OperatorConfig
 

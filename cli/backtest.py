@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fleetfed.cli import durations, output
-from fleetfed.cli.data_options import text_options, zone_option
+from fleetfed.cli import output
+from fleetfed.cli.options import durations
+from fleetfed.cli.options.data import text_options, zone_option
 from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.formats.listing import RESULTS_MARKER

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.training_options import with_assignments
+from fleetfed.cli.options.training import with_assignments
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import extras, plugins
 from fleetfed.shared.system.files import write_atomic

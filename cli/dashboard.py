@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import control_options, operator_config
+from fleetfed.cli.options.control import control_options, operator_config
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.operator_file import find_operator_file

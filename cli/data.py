@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import control_options, operator_config
-from fleetfed.cli.data_options import column_options, file_options
+from fleetfed.cli.options.control import control_options, operator_config
+from fleetfed.cli.options.data import column_options, file_options
 from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.system import console
 

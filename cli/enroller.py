@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.options import directory_option
+from fleetfed.cli.options.common import directory_option
 from fleetfed.cloud_coordinator.authority.enrollment.config import ENROLL_CONFIG_FILE, BrokerFiles, load
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.shared.clock import unix_ms

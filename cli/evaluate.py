@@ -8,8 +8,8 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.control import connected, control_options
 from fleetfed.cli.metrics import metric_option
+from fleetfed.cli.options.control import connected, control_options
 from fleetfed.sdk.client.evaluation import run_evaluation
 from fleetfed.shared.assignments import parse_labels
 from fleetfed.shared.control import aborts, commands

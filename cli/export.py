@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NotRequired, TypedDict
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import control_options, operator_config
-from fleetfed.cli.data_options import file_options, with_reading
+from fleetfed.cli.options.control import control_options, operator_config
+from fleetfed.cli.options.data import file_options, with_reading
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from fleetfed.cli.control import ask, connected, operator_config
-from fleetfed.cli.names import to_member_id
+from fleetfed.cli.options.control import ask, connected, operator_config
+from fleetfed.cli.options.names import to_member_id
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.enrolled import Unreported, UnreportedRow, ask_enrolled, find_unreported
 from fleetfed.sdk.client.names import ask_names, search_names

@@ -9,8 +9,9 @@ from typing import Any
 
 import click
 
-from fleetfed.cli import durations, exits, output
-from fleetfed.cli.options import (
+from fleetfed.cli import exits, output
+from fleetfed.cli.options import durations
+from fleetfed.cli.options.common import (
     coordinator_optional,
     key_directory_option,
     operator_of_fleet,
@@ -381,7 +382,7 @@ def _status_fields(status: TrustStatus) -> dict[str, object]:
 
 
 def _publish_trust(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStatus:
-    from fleetfed.cli.control import ask
+    from fleetfed.cli.options.control import ask
     from fleetfed.sdk.client.control import OperatorConfig
     from fleetfed.shared.control.commands import PublishTrust
 
@@ -391,7 +392,7 @@ def _publish_trust(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStat
 
 
 def _fetch_trust_status(operator: Path) -> TrustStatus:
-    from fleetfed.cli.control import ask
+    from fleetfed.cli.options.control import ask
     from fleetfed.shared.control.commands import GetStatus
 
     return ask(operator, GetStatus(), timeout=30.0).trust

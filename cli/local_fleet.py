@@ -11,9 +11,9 @@ from typing import Any, Final
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.data_options import partition_options, reject_partitioning
-from fleetfed.cli.options import combined
-from fleetfed.cli.training_options import training_options
+from fleetfed.cli.options.common import combined
+from fleetfed.cli.options.data import partition_options, reject_partitioning
+from fleetfed.cli.options.training import training_options
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.report import Report
 from fleetfed.shared.system.output import format_size

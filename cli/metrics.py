@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import connected, control_options
+from fleetfed.cli.options.control import connected, control_options
 from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.system import console

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.control import ask, connected, control_options
-from fleetfed.cli.data_options import column_options, file_options, with_reading
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
-from fleetfed.cli.model_files import (
+from fleetfed.cli.options.common import combined
+from fleetfed.cli.options.control import ask, connected, control_options
+from fleetfed.cli.options.data import column_options, file_options, with_reading
+from fleetfed.cli.options.model_files import (
     batch_size_option,
     describing_options,
     imported,
@@ -23,7 +24,6 @@ from fleetfed.cli.model_files import (
     source_options,
     warn_of_size,
 )
-from fleetfed.cli.options import combined
 from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.replies import VersionRow

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import ask, control_options
+from fleetfed.cli.options.control import ask, control_options
 from fleetfed.shared.control.commands import GetStatus
 from fleetfed.shared.control.replies import Empty
 from fleetfed.shared.control.tables import to_table

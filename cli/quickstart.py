@@ -9,15 +9,15 @@ from typing import Any, Final
 import click
 
 from fleetfed.cli import local_fleet, output
-from fleetfed.cli.data_options import compare_option, reading_options
-from fleetfed.cli.model_files import (
+from fleetfed.cli.options.common import directory_option
+from fleetfed.cli.options.data import compare_option, reading_options
+from fleetfed.cli.options.model_files import (
     batch_size_option,
     describing_options,
     low_score_option,
     reject_if_built,
     source_options,
 )
-from fleetfed.cli.options import directory_option
 from fleetfed.shared.system.output import command_name
 
 _DEFAULT_DIRECTORY: Final = Path("fleet")

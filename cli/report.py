@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import connected, control_options
+from fleetfed.cli.options.control import connected, control_options
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.pages import ask_costs
 from fleetfed.shared.control.commands import CostGroup, ListCosts

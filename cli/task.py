@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import ask, control_options, operator_config
-from fleetfed.cli.model_files import imported
+from fleetfed.cli.options.control import ask, control_options, operator_config
+from fleetfed.cli.options.model_files import imported
 from fleetfed.shared.control import commands
 
 

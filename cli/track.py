@@ -9,7 +9,7 @@ from time import sleep
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import connected, control_options
+from fleetfed.cli.options.control import connected, control_options
 from fleetfed.sdk.mlflow_tracking import MirrorResult, MLflowMirror
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError
 from fleetfed.shared.system import console

@@ -22,7 +22,7 @@ from fleetfed.cli.join.parser import INVITATION_VARIABLE
 from fleetfed.cli.join.prepare import check_settings
 from fleetfed.cli.join.services import SERVERS_AND_DEVICE, JoinRecord
 from fleetfed.cli.join.settings import parse_changes
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options.servers import read_inputs
 from fleetfed.cloud_coordinator.authority import invitations
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.issued import IssuedIdentity

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 from fleetfed.cli.init.new_fleet import NewFleet, write_operator_file
-from fleetfed.cli.server_options import require_new
+from fleetfed.cli.options.servers import require_new
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole

@@ -282,7 +282,7 @@ def _check_operator(operator: LocalService, seconds: float) -> Outcome:
 
 def _try_operator(path: Path, seconds: float) -> str:
     """Return why the coordinator does not answer; empty if it does."""
-    from fleetfed.cli.control import ask
+    from fleetfed.cli.options.control import ask
     from fleetfed.shared.control import commands
 
     try:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fleetfed.cli.server_options import BROKER_PORT, broker_address
+from fleetfed.cli.options.servers import BROKER_PORT, broker_address
 
 filters = runpy.run_path(str(Path(__file__).parents[2] / "ansible/plugins/filter/differences.py"))
 

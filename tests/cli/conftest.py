@@ -15,8 +15,8 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.joined_hub import hub
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cli import control
 from fleetfed.cli.app import run
+from fleetfed.cli.options import control
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.wire.messages import Command

@@ -9,7 +9,7 @@ from fleetfed_testing.command_line import call
 from fleetfed_testing.pumps import describe, rows, write_log
 
 from fleetfed.cli.app import run
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options.servers import read_inputs
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fleetfed.cli.app import run
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options.servers import read_inputs
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from fleetfed_testing.small_graphs import Writer
 
 import fleetfed
 from fleetfed.cli.app import run
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options.servers import read_inputs
 from fleetfed.models.assembly import size
 from fleetfed.models.export.graph import encode
 from fleetfed.shared.model.card import ModelCard

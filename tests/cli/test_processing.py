@@ -9,7 +9,7 @@ from fleetfed_testing.deployed import DIGITS_INT8, digits
 
 from fleetfed.cli.app import run
 from fleetfed.cli.join import parser, settings
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options.servers import read_inputs
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError

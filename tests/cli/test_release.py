@@ -13,7 +13,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model, with_output, write_model
 
 from fleetfed.cli.app import run
-from fleetfed.cli.control import ask
+from fleetfed.cli.options.control import ask
 from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control import commands
 from fleetfed.shared.errors import ConfigError

@@ -12,8 +12,8 @@ from fleetfed_testing.command_line import Shell
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.joined_hub import JoinedHub, key_files
 
-from fleetfed.cli import control
 from fleetfed.cli.app import run
+from fleetfed.cli.options import control
 from fleetfed.cloud_coordinator.authority.keys.admissions import read_moves
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.coordinator.control import fleet

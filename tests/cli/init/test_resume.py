@@ -14,7 +14,7 @@ from fleetfed.cli.init.new_fleet import NewFleet
 from fleetfed.cli.init.ports import check_ports
 from fleetfed.cli.init.resume import open_keys
 from fleetfed.cli.join import low_ports
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options.servers import read_inputs
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import layout
 

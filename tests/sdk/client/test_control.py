@@ -18,7 +18,7 @@ from fleetfed_testing.scripted_coordinator import Scripted
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.broker.embedded.server import EmbeddedBroker
-from fleetfed.cli.control import connected
+from fleetfed.cli.options.control import connected
 from fleetfed.cli.round import follow_rounds
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole

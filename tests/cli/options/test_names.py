@@ -17,7 +17,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.world_client import WorldClient
 
 from fleetfed.cli.app import run
-from fleetfed.cli.names import delete_name, to_ids
+from fleetfed.cli.options.names import delete_name, to_ids
 from fleetfed.cli.round import print_rounds
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.device.enrollment.enroll import accept_answer, first_request, renew

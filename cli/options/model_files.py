@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from fleetfed.cli.options import combined
+from fleetfed.cli.options.common import combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.console import printable
 

@@ -12,9 +12,10 @@ from fleetfed_testing.local_fleet import running
 from fleetfed_testing.pumps import describe
 
 import fleetfed
-from fleetfed.cli import exits, model_files
+from fleetfed.cli import exits
 from fleetfed.cli.app import run
-from fleetfed.cli.server_options import read_inputs
+from fleetfed.cli.options import model_files
+from fleetfed.cli.options.servers import read_inputs
 from fleetfed.models.export.graph import encode
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from fleetfed.cli.data_options import encoding_option, processing_option
-from fleetfed.cli.model_files import batch_size_option, say, warn_of_size
-from fleetfed.cli.options import F, combined
+from fleetfed.cli.options.common import F, combined
+from fleetfed.cli.options.data import encoding_option, processing_option
+from fleetfed.cli.options.model_files import batch_size_option, say, warn_of_size
 from fleetfed.shared.data.config import DEFAULT_ENCODING, DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from fleetfed.cli.control import ask, operator_config
+from fleetfed.cli.options.control import ask, operator_config
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.enrolled import ask_enrolled
 from fleetfed.sdk.client.hub import Hub

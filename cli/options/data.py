@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from fleetfed.cli.options import combined
+from fleetfed.cli.options.common import combined
 from fleetfed.shared.system.plugins import search_in, with_absolute_file
 
 encoding_option = click.option(

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from fleetfed.cli.options import combined
+from fleetfed.cli.options.common import combined
 from fleetfed.shared.assignments import add_assignment
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.messages import Optimizer

@@ -8,7 +8,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from fleetfed.cli.options import directory_option, operator_option
+from fleetfed.cli.options.common import directory_option, operator_option
 
 
 @click.command()

@@ -8,7 +8,7 @@ from typing import Any
 import click
 import pytest
 
-from fleetfed.cli.training_options import training_options
+from fleetfed.cli.options.training import training_options
 from fleetfed.shared.errors import ConfigError
 
 

@@ -1,0 +1,1 @@
+"""The options, and the types of values, that several commands share."""
