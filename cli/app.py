@@ -33,7 +33,7 @@ _HELP_SECTIONS: Final = {
         "revoke": (".members:revoke", "Remove members, or cancel invitations."),
     },
     "Train": {
-        "model": (".model:model", "Build, publish and roll back models."),
+        "model": (".model.command:model", "Build, publish and roll back models."),
         "data": (".data:data", "Describe the devices' data without collecting it."),
         "round": (".round:round_", "Start, stop and watch rounds."),
         "release": (".release:release", "Control which model version applications use."),

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.metrics import metric_option
+from fleetfed.cli.model.metrics import metric_option
 from fleetfed.cli.options.control import connected, control_options
 from fleetfed.sdk.client.evaluation import run_evaluation
 from fleetfed.shared.assignments import parse_labels

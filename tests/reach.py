@@ -61,7 +61,7 @@ _BUILDER: Final = (
     "models/zoo/*",
     "models/keras_source.py",
     "models/loader.py",
-    "cli/model.py",
+    "cli/model/command.py",
     "sdk/comparison/compare.py",
     "sdk/models.py",
     "sdk/prepare.py",

@@ -11,7 +11,7 @@ from fleetfed_testing.deployed import imported, perceptron
 from fleetfed_testing.small_models import with_output
 
 import fleetfed
-from fleetfed.cli import model as model_commands
+from fleetfed.cli.model import command as model_commands
 from fleetfed.models.assembly.built import assemble
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.errors import ConfigError

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.export import export
-from fleetfed.cli.metrics import metrics
+from fleetfed.cli.model.export import export
+from fleetfed.cli.model.metrics import metrics
 from fleetfed.cli.options.common import combined
 from fleetfed.cli.options.control import ask, connected, control_options
 from fleetfed.cli.options.data import column_options, file_options, with_reading
