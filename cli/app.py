@@ -46,7 +46,7 @@ _HELP_SECTIONS: Final = {
         "dashboard": (".dashboard:dashboard", "Open the fleet dashboard in a browser."),
         "fleet": (".fleet:fleet", "Inspect gateways and devices, and exclude devices."),
         "audit": (".audit:audit", "Show and verify the audit log."),
-        "keys": (".keys:keys", "Manage the fleet's keys and policy."),
+        "keys": (".keys.command:keys", "Manage the fleet's keys and policy."),
         "coordinator": (".coordinator:coordinator", "Run, back up and restore the coordinator."),
         "enroller": (".enroller:enroller_", "Run and maintain the hub's enrollment service."),
         "broker": (".broker:broker", "Run the embedded broker, or configure an external one."),

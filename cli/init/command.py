@@ -14,8 +14,8 @@ from fleetfed.cli import output
 from fleetfed.cli.init.here import LocalSetup
 from fleetfed.cli.init.new_fleet import NewFleet, write_operator_file
 from fleetfed.cli.init.sudo import as_operator, sudo_user
-from fleetfed.cli.keys import key_options
-from fleetfed.cli.keys_policy import warn_of_plain_rounds
+from fleetfed.cli.keys.command import key_options
+from fleetfed.cli.keys.policy import warn_of_plain_rounds
 from fleetfed.cli.options.servers import (
     EXISTING_FILE,
     broker_address,

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.command_line import call, vault
 
-from fleetfed.cli import keys_trust
 from fleetfed.cli.app import run
+from fleetfed.cli.keys import trust as keys_trust
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.shared.clock import DAY_MS, unix_ms
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.keys_trust import finish, key_option, open_owners
+from fleetfed.cli.keys.trust import finish, key_option, open_owners
 from fleetfed.cli.options.common import coordinator_optional, key_directory_option, operator_of_fleet, operator_option
 from fleetfed.cli.options.model_files import imported
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring

@@ -1,4 +1,4 @@
-"""`fleetfed keys`: issue and list identities. See `keys_policy` and `keys_trust` for trust metadata."""
+"""`fleetfed keys`: issue and list identities. See `policy` and `trust` for trust metadata."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from typing import Any, TypeVar
 
 import click
 
-from fleetfed.cli import exits, keys_policy, keys_trust, output
-from fleetfed.cli.keys_trust import open_owners
+from fleetfed.cli import exits, output
+from fleetfed.cli.keys import policy as keys_policy
+from fleetfed.cli.keys import trust
+from fleetfed.cli.keys.trust import open_owners
 from fleetfed.cli.options import durations
 from fleetfed.cli.options.common import combined, key_directory_option
 from fleetfed.cli.options.data import encoding_option
@@ -50,8 +52,8 @@ def keys() -> None:
 
 
 keys.add_command(keys_policy.policy)
-keys.add_command(keys_trust.set_passphrase)
-for _command in (keys_trust.sign, keys_trust.renew_metadata, keys_trust.rotate, keys_trust.publish, keys_trust.status):
+keys.add_command(trust.set_passphrase)
+for _command in (trust.sign, trust.renew_metadata, trust.rotate, trust.publish, trust.status):
     keys.add_command(_command)
 
 
@@ -82,7 +84,7 @@ key_options = combined(
     ),
     _keys_option("--root-keys", "Signature threshold and number of root keys."),
     _keys_option("--targets-keys", "Signature threshold and number of targets keys."),
-    keys_trust.passphrase_option,
+    trust.passphrase_option,
     click.option("--coordinator-key", default="", metavar="URI", help="Use this PKCS#11 key for the coordinator."),
 )
 
@@ -110,7 +112,7 @@ def create_keys(
     if coordinator_key:
         # Open the key first, so that a wrong URI does not leave an incomplete key directory.
         SigningKey.open(coordinator_key)
-    secret = keys_trust.new_passphrase(passphrase)
+    secret = trust.new_passphrase(passphrase)
     keyring = Keyring.create(directory, fleet, now=unix_ms(), passphrase=secret)
     keyring.issue(
         [
@@ -282,7 +284,7 @@ def issue(
         output.print_json({"members": _rows(keyring, members), "missing": missing})
         return exit_code
     _print_table(members)
-    keys_trust.print_missing(missing)
+    trust.print_missing(missing)
     _print_next_steps(keyring, members, directory)
     return exit_code
 
