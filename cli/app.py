@@ -26,11 +26,11 @@ _HELP_SECTIONS: Final = {
     },
     "Set up": {
         "init": (".init.command:init", "Create a fleet, on this machine or on two servers."),
-        "invite": (".invite:invite", "Invite a device, a site's gateway or an operator."),
+        "invite": (".members.invite:invite", "Invite a device, a site's gateway or an operator."),
         "join": (".app:join", "Make this machine a member, with an invitation."),
-        "members": (".members:members", "List every identity, connected or not."),
-        "move": (".members:move", "Move devices to another site."),
-        "revoke": (".members:revoke", "Remove members, or cancel invitations."),
+        "members": (".members.command:members", "List every identity, connected or not."),
+        "move": (".members.command:move", "Move devices to another site."),
+        "revoke": (".members.command:revoke", "Remove members, or cancel invitations."),
     },
     "Train": {
         "model": (".model.command:model", "Build, publish and roll back models."),
@@ -44,7 +44,7 @@ _HELP_SECTIONS: Final = {
     },
     "Operate": {
         "dashboard": (".dashboard:dashboard", "Open the fleet dashboard in a browser."),
-        "fleet": (".fleet:fleet", "Inspect gateways and devices, and exclude devices."),
+        "fleet": (".members.fleet:fleet", "Inspect gateways and devices, and exclude devices."),
         "audit": (".audit:audit", "Show and verify the audit log."),
         "keys": (".keys.command:keys", "Manage the fleet's keys and policy."),
         "coordinator": (".coordinator:coordinator", "Run, back up and restore the coordinator."),

@@ -106,7 +106,7 @@ def test_successor_gets_its_invitation_if_the_coordinator_rejects_the_list(
     def reject(*_: object) -> NoReturn:
         raise RejectedError("invalid", "the list is too old")
 
-    monkeypatch.setattr("fleetfed.cli.members.deliver_list", reject)
+    monkeypatch.setattr("fleetfed.cli.members.command.deliver_list", reject)
     assert "the list is too old" in hub.fails("invite gateway --site main --replace", 1)
     assert hub.run("join main.invitation --dir next")["services"][0]["id"] == "g-main-2"
 

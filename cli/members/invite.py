@@ -13,7 +13,7 @@ from click.core import ParameterSource
 from fleetfed.cli import exits, output
 from fleetfed.cli.keys.policy import warn_of_plain_rounds
 from fleetfed.cli.keys.trust import print_missing
-from fleetfed.cli.members import carry_out, missing_keys_error, require_keyring
+from fleetfed.cli.members.command import carry_out, missing_keys_error, require_keyring
 from fleetfed.cli.options import durations
 from fleetfed.cli.options.common import combined, key_directory_option, operator_of_fleet
 from fleetfed.cli.options.control import config_option

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from fleetfed.cli import exits, output
-from fleetfed.cli.fleet_listings import (
+from fleetfed.cli.members.fleet_listings import (
     NO_GATEWAY_STATE,
     UNREPORTED_STATE,
     ask_hub,
@@ -399,7 +399,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
     The device is quarantined, which keeps it out of rounds until you revoke it. Revoking needs the key directory. No
     round may be open.
     """
-    from fleetfed.cli.members import revoke_members
+    from fleetfed.cli.members.command import revoke_members
     from fleetfed.sdk.client.revoke_plan import plan_revocation
 
     device = to_member_id(device, config, timeout=timeout)
@@ -443,7 +443,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
 
 def _issuing_keyring(device: str, directory: Path, config: Path) -> Keyring:
     """Return the key directory that can revoke a device. Raise `ConfigError` if there is none."""
-    from fleetfed.cli.members import find_keyring
+    from fleetfed.cli.members.command import find_keyring
 
     keyring = find_keyring(directory, config)
     if keyring is None:

@@ -1,0 +1,1 @@
+"""The commands that invite, list and remove members."""
