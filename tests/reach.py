@@ -64,10 +64,10 @@ _BUILDER: Final = (
     "cli/model/command.py",
     "sdk/comparison/compare.py",
     "sdk/models.py",
-    "sdk/prepare.py",
+    "sdk/checks/prepare.py",
     "sdk/run.py",
     "sdk/simulation/rounds.py",
-    "sdk/standardize.py",
+    "sdk/checks/standardize.py",
     "shared/data/formats/python/keras_data.py",
 )
 _PYTORCH: Final = (

@@ -36,7 +36,7 @@ from fleetfed.shared.wire.metric import AGREEMENT_KEY, Score
 
 if TYPE_CHECKING:
     from fleetfed.models.builder import BuiltModel, Findings
-    from fleetfed.sdk.preview import Preview
+    from fleetfed.sdk.checks.preview import Preview
 
 _PUBLISH_TIMEOUT_SECONDS = 120.0
 _WEIGHTS_SUFFIXES: Final = (".npz", ".safetensors")
@@ -482,7 +482,7 @@ def _diagnose_keras(
 
 
 def _preview(findings: Findings, built: BuiltModel | None, data: Path | None, reading: DataConfig) -> Preview:
-    from fleetfed.sdk import box_drawing, preview
+    from fleetfed.sdk.checks import box_drawing, preview
 
     if built is None or data is None:
         return preview.without_data(findings.inputs, built.card if built else None)

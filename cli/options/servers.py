@@ -152,9 +152,9 @@ def _in_utf8(path: Path, encoding: str) -> bytes:
 def _warn_of_raw_data(source: str, model: BuiltModel, configs: list[DataConfig]) -> None:
     """Warn if `simulate` would standardize this model. A fleet that does not exist yet has no statistics for that."""
     from fleetfed.models.loader import SourceKind, source_kind
-    from fleetfed.sdk import standardize
+    from fleetfed.sdk.checks import standardize
+    from fleetfed.sdk.checks.prepare import sample_examples
     from fleetfed.sdk.data.sources import DataSource
-    from fleetfed.sdk.prepare import sample_examples
 
     reason = "this command does not have the devices' statistics"
     examples = sample_examples(list(map(DataSource, configs)), model)

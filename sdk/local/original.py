@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.device.config import DeviceConfig
+from fleetfed.sdk.checks.original import OriginalComparison, RunData, compare_with_original
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.client.models import download_version
@@ -15,7 +16,6 @@ from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.local.ending import active_release
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import COORDINATOR_ID, FleetDirectory
-from fleetfed.sdk.original import OriginalComparison, RunData, compare_with_original
 from fleetfed.shared import config
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError

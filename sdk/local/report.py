@@ -13,8 +13,8 @@ from fleetfed.shared.control.replies import ReleaseRow, RoundRow
 from fleetfed.shared.wire.metric import Metric, Score
 
 if TYPE_CHECKING:
+    from fleetfed.sdk.checks.original import OriginalComparison
     from fleetfed.sdk.comparison.result import Comparison
-    from fleetfed.sdk.original import OriginalComparison
 
 _FLOAT32_BYTES: Final = 4
 

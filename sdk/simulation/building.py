@@ -14,11 +14,11 @@ from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Str
 from fleetfed.sdk import flower, pytorch
 from fleetfed.sdk.callbacks import CallbackList
 from fleetfed.sdk.caller import warn
+from fleetfed.sdk.checks.prepare import prepare_run
 from fleetfed.sdk.cohort import cohort_for
 from fleetfed.sdk.data.device_data import DeviceData
 from fleetfed.sdk.data.kept import KeptExamples
 from fleetfed.sdk.data.sources import Data, DataSource, by_device
-from fleetfed.sdk.prepare import prepare_run
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.settings import as_toml
 from fleetfed.sdk.simulation.arguments import Arguments

@@ -9,8 +9,8 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privac
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.models.assembly.built import check_batch_size
 from fleetfed.sdk.caller import warn
+from fleetfed.sdk.checks.preview import preview
 from fleetfed.sdk.cohort import cohort_warning
-from fleetfed.sdk.preview import preview
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.scaffold import check_scaffold
 from fleetfed.sdk.simulation.arguments import Arguments

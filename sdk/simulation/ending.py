@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from fleetfed.sdk.checks.original import OriginalComparison, RunData, compare_with_original
 from fleetfed.sdk.comparison.experiment import InitialModel
-from fleetfed.sdk.original import OriginalComparison, RunData, compare_with_original
 from fleetfed.sdk.run import Run
 from fleetfed.shared.wire.metric import Score
 

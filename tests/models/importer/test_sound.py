@@ -7,7 +7,7 @@ import pytest
 from fleetfed_testing.deployed import dense, imported
 from fleetfed_testing.small_graphs import Writer, numbers
 
-from fleetfed.sdk.preview import of_path
+from fleetfed.sdk.checks.preview import of_path
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.errors import DataError
 

@@ -12,14 +12,19 @@ from typing import Final
 import numpy as np
 
 from fleetfed.models.assembly.pictures import describe_pixels, describe_resizing
-from fleetfed.sdk.box_drawing import Sample
+from fleetfed.sdk.checks.box_drawing import Sample
+from fleetfed.sdk.checks.missing_classes import ClassCounts, list_classes, warn_of_missing_classes
+from fleetfed.sdk.checks.mistake_trial import MistakeTrial
+from fleetfed.sdk.checks.output_scores import (
+    OutputScore,
+    open_for_applications,
+    score_outputs,
+    warn_of_labeled_mistakes,
+)
+from fleetfed.sdk.checks.pixel_trial import PixelTrial
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.device_files import is_per_device, note_left_out
 from fleetfed.sdk.data.sources import DataSource
-from fleetfed.sdk.missing_classes import ClassCounts, list_classes, warn_of_missing_classes
-from fleetfed.sdk.mistake_trial import MistakeTrial
-from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs, warn_of_labeled_mistakes
-from fleetfed.sdk.pixel_trial import PixelTrial
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError

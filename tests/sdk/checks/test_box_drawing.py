@@ -4,7 +4,7 @@ import numpy as np
 from fleetfed_testing.object_detectors import model
 from PIL import Image
 
-from fleetfed.sdk.box_drawing import Sample, save_drawing
+from fleetfed.sdk.checks.box_drawing import Sample, save_drawing
 from fleetfed.shared.model.detections import DETECTION_DTYPE
 
 

@@ -10,12 +10,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from fleetfed.sdk.checks.missing_classes import ClassCounts
+from fleetfed.sdk.checks.output_scores import (
+    OutputScore,
+    open_for_applications,
+    score_outputs,
+    warn_of_labeled_mistakes,
+)
+from fleetfed.sdk.checks.preview import is_scored
 from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.data.device_data import DeviceData
 from fleetfed.sdk.data.sources import DataSource
-from fleetfed.sdk.missing_classes import ClassCounts
-from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs, warn_of_labeled_mistakes
-from fleetfed.sdk.preview import is_scored
 from fleetfed.shared.aggregate.outliers import drop_outliers
 from fleetfed.shared.data.dataset import Dataset, declared_part
 from fleetfed.shared.errors import ConfigError

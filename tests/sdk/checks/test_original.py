@@ -11,12 +11,12 @@ from fleetfed_testing.deployed import DIGITS_INT8, dense, digits, imported, perc
 
 import fleetfed
 from fleetfed.cli import app
+from fleetfed.sdk.checks.original import OriginalComparison, RunData, ScorePair, compare_with_original
+from fleetfed.sdk.checks.output_scores import OutputScore
 from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.data.sources import DataSource
-from fleetfed.sdk.original import OriginalComparison, RunData, ScorePair, compare_with_original
-from fleetfed.sdk.output_scores import OutputScore
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.ending import compare_run
 from fleetfed.shared.data import dataset

@@ -5,7 +5,7 @@ import pytest
 from fleetfed_testing.deployed import imported, save_pictures
 from fleetfed_testing.small_graphs import Writer
 
-from fleetfed.sdk.preview import Preview, of_path
+from fleetfed.sdk.checks.preview import Preview, of_path
 from fleetfed.shared.errors import ConfigError
 
 BRIGHTNESS = np.array([20, 100, 160, 250], np.uint8)

@@ -13,8 +13,8 @@ from fleetfed.models import builder, keras_source
 from fleetfed.models.assembly.built import BuiltModel, InputRange, describe_model
 from fleetfed.models.assembly.size import size_warnings
 from fleetfed.models.loader import SourceKind, load_and_report, source_kind
-from fleetfed.sdk import standardize
 from fleetfed.sdk.caller import RawDataWarning, warn
+from fleetfed.sdk.checks import standardize
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.models import as_run, targets_of

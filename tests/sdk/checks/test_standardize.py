@@ -10,8 +10,8 @@ from fleetfed_testing.deployed import imported, perceptron
 
 from fleetfed.models import zoo
 from fleetfed.models.assembly.built import BuiltModel, with_default_scaling
+from fleetfed.sdk.checks.standardize import required_statistics
 from fleetfed.sdk.run import Run
-from fleetfed.sdk.standardize import required_statistics
 from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.model.card import Scaling
 from fleetfed.shared.model.table import read_weights, write_weights
