@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fleetfed.shared.control.replies import MetricReport
     from fleetfed.shared.errors import ConfigError, DataError, FleetFedError, RemoteProtocolError, StorageError
     from fleetfed.shared.model.card import ModelCard
-    from fleetfed.shared.model.measurement import Measurement
+    from fleetfed.shared.model.scoring.measurement import Measurement
 
     __version__: str
 
@@ -69,7 +69,7 @@ _MODULES = {
     "Fleet": "sdk.fleet",
     "FleetFedError": "shared.errors",
     "MLflowCallback": "sdk.mlflow_tracking",
-    "Measurement": "shared.model.measurement",
+    "Measurement": "shared.model.scoring.measurement",
     "MetricReport": "shared.control.replies",
     "ModelCard": "shared.model.card",
     "NoAnswerError": "shared.control.errors",

@@ -12,7 +12,7 @@ import click
 from fleetfed.cli import output
 from fleetfed.cli.options.control import connected, control_options
 from fleetfed.sdk.client.pages import ask_metrics
-from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.scoring.measurement import Measurement
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.metric import IN_PERCENT_KEY, Metric
 

@@ -14,9 +14,9 @@ from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES, Anomaly, de
 from fleetfed.shared.data.fitting.frames import Frame, fit_array
 from fleetfed.shared.data.fitting.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model import detections
 from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, Fit, Pixels, ask_for_range, picture_shape
+from fleetfed.shared.model.scoring import detections
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,9 @@ from fleetfed.device.training.trainer import (
 from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.balanced import Tally, tally_batch
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.counts import count_predictions
+from fleetfed.shared.model.scoring.balanced import Tally, tally_batch
+from fleetfed.shared.model.scoring.counts import count_predictions
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
 

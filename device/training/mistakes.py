@@ -27,7 +27,7 @@ from fleetfed.shared.model.mistakes import (
     find_label_mistake,
     find_unit_mistake,
 )
-from fleetfed.shared.model.scores import answers_of, target_of
+from fleetfed.shared.model.scoring.scores import answers_of, target_of
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.training.features import Batches, uncached
 

@@ -16,7 +16,7 @@ from fleetfed.shared.model.attachments import DISTILLATION_TEMPERATURE
 from fleetfed.shared.model.card import Output
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Optimizer
-from fleetfed.shared.model.scores import logits_of
+from fleetfed.shared.model.scoring.scores import logits_of
 from fleetfed.shared.wire.messages import MAX_MEASURED_LEARNING_RATE
 
 _LOGIT_CHANGE_PER_STEP: Final = 0.4

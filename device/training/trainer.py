@@ -21,7 +21,7 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import FleetFedError, HeldBack
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.detection_scores import f1_score
+from fleetfed.shared.model.scoring.detection_scores import f1_score
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 

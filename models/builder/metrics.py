@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fleetfed.shared.model.card import Output, Task, main_output, metric_of
-from fleetfed.shared.model.counts import countable
+from fleetfed.shared.model.scoring.counts import countable
 from fleetfed.shared.wire.metric import PER_CLASS_METRICS, Metric
 
 _METRIC_BY_KERAS_NAME_PATTERN: Final = {

@@ -32,7 +32,7 @@ from fleetfed.models.builder.scaling import find_scalings
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, ModelCard, Output, Scaling, Task, main_output
-from fleetfed.shared.model.scores import last_row, output_moments
+from fleetfed.shared.model.scoring.scores import last_row, output_moments
 
 _MOMENT_NAMES: Final = ("mean", "variance", "target_mean", "target_variance")
 

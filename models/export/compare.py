@@ -15,9 +15,9 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.ordinary import dequantize, quantize
-from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.model.scoring.detection_scores import Matches, match, measure_matches
+from fleetfed.shared.model.scoring.scores import score_examples
 from fleetfed.shared.wire.metric import AP50_KEY, Metric, Score
 
 _MAX_SCORED_EXAMPLES: Final = 2000

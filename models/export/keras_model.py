@@ -13,7 +13,7 @@ import numpy as np
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.scores import output_moments
+from fleetfed.shared.model.scoring.scores import output_moments
 from fleetfed.shared.model.table import read_weights, split_weights
 
 _KERNEL_PART_NAME_PATTERN: Final = re.compile(r"(.+)\[(\d+):(\d+)\]")

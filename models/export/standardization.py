@@ -16,7 +16,7 @@ from fleetfed.models.export.graph import Graph, Operator
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.scores import last_row, output_moments
+from fleetfed.shared.model.scoring.scores import last_row, output_moments
 
 
 def standardize(x: Array, card: ModelCard) -> Array:

@@ -11,7 +11,7 @@ import numpy as np
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.card import ModelCard, Output, Task
-from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.scoring.detections import labeled
 from fleetfed.shared.system.console import printable
 
 _MAX_LISTED_CLASSES: Final = 12

@@ -32,11 +32,11 @@ from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.card import Input, ModelCard
 from fleetfed.shared.model.chance import has_trained_head, is_near_chance, likely_causes, tags_sound
-from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
-from fleetfed.shared.model.detections import detect, labeled
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.scores import answers_of
+from fleetfed.shared.model.scoring.detection_scores import Matches, match, measure_matches
+from fleetfed.shared.model.scoring.detections import detect, labeled
+from fleetfed.shared.model.scoring.scores import answers_of
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.wire.metric import Metric, Score, describe_detection_scores
 

@@ -16,7 +16,7 @@ from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.scoring.measurement import Measurement
 from fleetfed.shared.model.table import split_weights
 from fleetfed.shared.system.logs import warn_once
 from fleetfed.shared.wire.messages import Training

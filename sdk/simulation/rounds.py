@@ -36,8 +36,8 @@ from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.control.aborts import format_counts
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import ConfigError, RejectReason
-from fleetfed.shared.model.counts import Counts
-from fleetfed.shared.model.detection_scores import Matches, measure_matches
+from fleetfed.shared.model.scoring.counts import Counts
+from fleetfed.shared.model.scoring.detection_scores import Matches, measure_matches
 from fleetfed.shared.training.rehearsal import measure_agreement
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust

@@ -14,8 +14,8 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.counts import Counts, class_query
-from fleetfed.shared.model.scores import counted_mask, last_row, score_examples
+from fleetfed.shared.model.scoring.counts import Counts, class_query
+from fleetfed.shared.model.scoring.scores import counted_mask, last_row, score_examples
 from fleetfed.shared.wire.analytics import MAX_COUNTED_CLASSES, CountQuery
 from fleetfed.shared.wire.metric import Metric
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.counts import MAX_LOG_LOSS, Counts
+from fleetfed.shared.model.scoring.counts import MAX_LOG_LOSS, Counts
 from fleetfed.shared.wire.analytics import CountQuery
 
 _LOG_LOSS_SCALE: Final = 1 << 16

@@ -50,7 +50,7 @@ from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.profile import ProfileSum, decode_profile, encode_profile, profile_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.counts import Counts
+from fleetfed.shared.model.scoring.counts import Counts
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import DataQuery
 from fleetfed.shared.wire.metric import Metric

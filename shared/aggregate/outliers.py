@@ -14,7 +14,7 @@ import numpy as np
 from fleetfed.shared.aggregate.statistics import plausible_range
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.scores import output_moments
+from fleetfed.shared.model.scoring.scores import output_moments
 
 if TYPE_CHECKING:
     from fleetfed.shared.data.dataset import Dataset

@@ -11,7 +11,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
 from fleetfed.shared.model.card import FEATURES_NAME, Input, ModelCard, Output, Task, target_feeds, weight_feeds
-from fleetfed.shared.model.scores import target_of
+from fleetfed.shared.model.scoring.scores import target_of
 
 
 def has_features(card: ModelCard, x: Array) -> bool:

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 import numpy as np
 
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.balanced import Tally, tally_batch, total_of
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.counts import Counts, count_predictions
-from fleetfed.shared.model.detection_scores import count_boxes, f1_score
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.scores import imported_losses, score_examples
+from fleetfed.shared.model.scoring.balanced import Tally, tally_batch, total_of
+from fleetfed.shared.model.scoring.counts import Counts, count_predictions
+from fleetfed.shared.model.scoring.detection_scores import count_boxes, f1_score
+from fleetfed.shared.model.scoring.scores import imported_losses, score_examples
 from fleetfed.shared.wire.analytics import CountQuery
 from fleetfed.shared.wire.metric import Metric
 

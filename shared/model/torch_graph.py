@@ -27,7 +27,7 @@ from fleetfed.shared.model.attachments import (
     ORIGINAL_LOGITS_INPUT,
 )
 from fleetfed.shared.model.card import TRAINABLE_SIGNATURES, Input, ModelCard, Task, TensorKind
-from fleetfed.shared.model.scores import counted_mask, score_examples
+from fleetfed.shared.model.scoring.scores import counted_mask, score_examples
 from fleetfed.shared.model.torch_outputs import main_tensor, select_example
 from fleetfed.shared.model.torch_state import check_base, copy_module, load_state
 from fleetfed.shared.system.plugins import load_function

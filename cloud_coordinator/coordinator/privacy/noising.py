@@ -8,7 +8,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.training.step import SumReader, UsableSum
 from fleetfed.shared.aggregate.accumulator import PartialSum, check_partial
-from fleetfed.shared.model.counts import Counts
+from fleetfed.shared.model.scoring.counts import Counts
 from fleetfed.shared.privacy import mechanism
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
 from fleetfed.shared.secure.kdf import Label, derive

@@ -15,8 +15,8 @@ from fleetfed.shared.aggregate.meta import Comparison, MetaSum
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.counts import check_metrics, count_query, countable
-from fleetfed.shared.model.measurement import Measurement, measure
+from fleetfed.shared.model.scoring.counts import check_metrics, count_query, countable
+from fleetfed.shared.model.scoring.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
 from fleetfed.shared.wire.metric import (
     HOLDOUT_IN_PERCENT_KEY,

@@ -30,7 +30,7 @@ from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import (
     ConfigError,
 )
-from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.scoring.measurement import Measurement
 from fleetfed.shared.training.rehearsal import measure_agreement
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Plan, Robust

@@ -1,6 +1,6 @@
 """The object detectors that can be trained. Each family turns some of its tensors into boxes and logits.
 
-`fleetfed.shared.model.detections.decode` does the same for a written-back file. Each import compares both decoders.
+`shared.model.scoring.detections.decode` does the same for a written-back file. Each import compares both decoders.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.objects.branches import choose_layers, with_trained_branch
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MAX_GRID_SIDE_CELLS, Objects
-from fleetfed.shared.model.cells import cell_boxes
+from fleetfed.shared.model.scoring.fomo_grid import cell_boxes
 
 FOMO_CELL_PIXELS: Final = 8
 _OTHER_CELL_PIXELS: Final = (2, 4, 16, 32)

@@ -14,7 +14,7 @@ from fleetfed.shared.data.names import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError
 from fleetfed.shared.model.boxes import MAX_CLASSES, MAX_LABELED_BOXES_PER_PICTURE, Objects
-from fleetfed.shared.model.cells import merge_cells
+from fleetfed.shared.model.scoring.fomo_grid import merge_cells
 
 ROW_FORMAT: Final = "class, center x, center y, width, height"
 _MAX_OVERHANG_FRACTION: Final = 0.1

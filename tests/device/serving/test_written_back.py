@@ -17,7 +17,7 @@ from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.scores import imported_losses
+from fleetfed.shared.model.scoring.scores import imported_losses
 from fleetfed.shared.model.write_back import write_back
 from tests.device.serving.test_release import ReleaseHarness
 

@@ -5,7 +5,7 @@ from fleetfed_testing.object_detectors import model
 from PIL import Image
 
 from fleetfed.sdk.checks.box_drawing import Sample, save_drawing
-from fleetfed.shared.model.detections import DETECTION_DTYPE
+from fleetfed.shared.model.scoring.detections import DETECTION_DTYPE
 
 
 def test_detection_that_leaves_the_picture_is_drawn_in_red_on_its_pixels(tmp_path) -> None:

@@ -16,7 +16,7 @@ from fleetfed.shared.aggregate.baseline import baseline_error, lead_over_majorit
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import Input, Task
-from fleetfed.shared.model.counts import Counts, count_predictions, count_query
+from fleetfed.shared.model.scoring.counts import Counts, count_predictions, count_query
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.metric import BASELINE_WARNINGS, Metric, Score, baseline_warnings
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from PIL import Image
 
-from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.scoring.detections import labeled
 from fleetfed_testing.object_detectors import NAMES
 
 

@@ -12,7 +12,7 @@ from flatbuffers import flexbuffers
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.export.graph import encode
 from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE
-from fleetfed.shared.model.cells import cell_boxes
+from fleetfed.shared.model.scoring.fomo_grid import cell_boxes
 from fleetfed_testing.deployed import imported
 from fleetfed_testing.picture_models import encode_with
 from fleetfed_testing.small_graphs import Writer

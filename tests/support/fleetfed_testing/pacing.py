@@ -5,7 +5,7 @@ import pytest
 
 from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, LABEL_TEMPERATURE, ORIGINAL_LOGITS_INPUT
-from fleetfed.shared.model.scores import logits_of
+from fleetfed.shared.model.scoring.scores import logits_of
 
 
 def assert_offsets_soften_the_loss(model):

@@ -11,7 +11,7 @@ from sklearn import metrics
 
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.scoring.measurement import Measurement
 
 AUC_TOLERANCE = 0.002
 """What docs/how-to/metrics.md states for the histograms of scores."""

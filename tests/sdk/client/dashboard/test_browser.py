@@ -28,8 +28,8 @@ from fleetfed.shared.control.replies import (
     RoundRow,
     VersionRow,
 )
-from fleetfed.shared.model.counts import Counts
-from fleetfed.shared.model.measurement import measure
+from fleetfed.shared.model.scoring.counts import Counts
+from fleetfed.shared.model.scoring.measurement import measure
 from fleetfed.shared.wire.analytics import CountQuery
 from fleetfed.shared.wire.messages import Command
 

@@ -15,7 +15,7 @@ from fleetfed.sdk.run import Run
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset, load
 from fleetfed.shared.errors import ConfigError, DataError
-from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.scoring.detections import labeled
 
 X, Y = squares(12)
 LISTS = [labeled(each).tolist() for each in Y]

@@ -13,7 +13,7 @@ from fleetfed.device import Examples
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.scoring.detections import labeled
 
 X, Y = squares(6)
 BOX = 0.5, 0.5, 0.25, 0.25

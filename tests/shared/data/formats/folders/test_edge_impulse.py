@@ -15,7 +15,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load, split
 from fleetfed.shared.data.formats.registry import is_single_source
 from fleetfed.shared.errors import DataError
-from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.scoring.detections import labeled
 
 X, Y = squares(12)
 BOXES, INFO = "bounding_boxes.labels", "info.labels"

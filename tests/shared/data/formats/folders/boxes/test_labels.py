@@ -21,8 +21,8 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset, load, split
 from fleetfed.shared.data.fitting.box_rows import main_classes
 from fleetfed.shared.errors import DataError
-from fleetfed.shared.model.detections import labeled
 from fleetfed.shared.model.pixels import Fit
+from fleetfed.shared.model.scoring.detections import labeled
 
 X, Y = squares(12)
 BOX = "0 .5 .5 .25 .25\n"

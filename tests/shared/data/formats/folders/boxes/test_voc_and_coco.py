@@ -12,7 +12,7 @@ from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load, split
 from fleetfed.shared.errors import DataError
-from fleetfed.shared.model.detections import labeled
+from fleetfed.shared.model.scoring.detections import labeled
 from tests.shared.data.examples import write_image
 
 X, Y = squares(8)

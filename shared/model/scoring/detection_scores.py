@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.detections import detect, labeled, pairwise_fit
-from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.scoring.detections import detect, labeled, pairwise_fit
+from fleetfed.shared.model.scoring.measurement import Measurement
 from fleetfed.shared.wire.metric import AP50_KEY, DETECTION_SCORES, Metric
 
 _MATCH_DTYPE: Final = np.dtype([("label", "i4"), ("score", "f4"), ("is_right", "?")])

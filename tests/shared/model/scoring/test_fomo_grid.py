@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.detection_scores import count_boxes, match, measure_matches
-from fleetfed.shared.model.detections import decode, detect
+from fleetfed.shared.model.scoring.detection_scores import count_boxes, match, measure_matches
+from fleetfed.shared.model.scoring.detections import decode, detect
 
 OBJECTS = Objects(classes=2, trained=(0, 1), grid=(5, 10))
 

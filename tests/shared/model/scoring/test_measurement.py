@@ -12,8 +12,8 @@ from sklearn.metrics import roc_auc_score
 
 from fleetfed.shared.aggregate.counts import decode_counts, encode_counts
 from fleetfed.shared.model.card import ModelCard, Padding, Task
-from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
-from fleetfed.shared.model.measurement import Measurement, measure
+from fleetfed.shared.model.scoring.counts import Counts, count_predictions, count_query, countable
+from fleetfed.shared.model.scoring.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
 
 CARD = small_model()[1]

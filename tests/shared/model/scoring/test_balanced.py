@@ -7,11 +7,11 @@ import pytest
 from fleetfed_testing.small_models import small_model, with_output
 from sklearn.metrics import recall_score
 
-from fleetfed.shared.model.balanced import tally_targets, total_of
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.counts import Counts, class_query, count_predictions
-from fleetfed.shared.model.measurement import measure
-from fleetfed.shared.model.scores import compare_outputs
+from fleetfed.shared.model.scoring.balanced import tally_targets, total_of
+from fleetfed.shared.model.scoring.counts import Counts, class_query, count_predictions
+from fleetfed.shared.model.scoring.measurement import measure
+from fleetfed.shared.model.scoring.scores import compare_outputs
 from fleetfed.shared.wire.metric import Metric
 
 CARD = small_model()[1]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.detection_scores import (
+from fleetfed.shared.model.scoring.detection_scores import (
     BoxCounts,
     count_boxes,
     f1_score,
@@ -14,7 +14,7 @@ from fleetfed.shared.model.detection_scores import (
     match,
     measure_matches,
 )
-from fleetfed.shared.model.detections import detect, labeled
+from fleetfed.shared.model.scoring.detections import detect, labeled
 
 OBJECTS = Objects(classes=4, trained=(0, 1, 3), most_overlap=1.0)
 LEFT, RIGHT = [0.25, 0.5, 0.25, 0.25], [0.75, 0.5, 0.25, 0.25]

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE, Objects
-from fleetfed.shared.model.cells import cell_boxes, find_peaks, merge_cells
+from fleetfed.shared.model.scoring.fomo_grid import cell_boxes, find_peaks, merge_cells
 
 DETECTION_DTYPE: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
 SAME_OBJECT_MIN_IOU: Final = 0.5

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Output, Task
-from fleetfed.shared.model.scores import compare_outputs
+from fleetfed.shared.model.scoring.scores import compare_outputs
 from fleetfed.shared.wire.analytics import MAX_CONFUSION_MATRIX_CLASSES, MAX_COUNTED_CLASSES, MAX_SCORE_BINS, CountQuery
 from fleetfed.shared.wire.metric import PER_CLASS_METRICS, Metric
 

@@ -10,7 +10,7 @@ from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import Padding, Task
-from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.model.scoring.scores import score_examples
 
 
 def scores(task: Task, outputs: Any, *, x: Any = (), y: Any = (), **more: Any) -> Any:

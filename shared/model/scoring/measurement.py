@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from fleetfed.shared.model.balanced import Tally
-from fleetfed.shared.model.counts import MAX_LOG_LOSS, Counts, Numbers
+from fleetfed.shared.model.scoring.balanced import Tally
+from fleetfed.shared.model.scoring.counts import MAX_LOG_LOSS, Counts, Numbers
 from fleetfed.shared.wire.metric import Metric
 
 

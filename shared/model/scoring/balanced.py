@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.scores import OutputComparison, answers_of, compare_outputs
+from fleetfed.shared.model.scoring.scores import OutputComparison, answers_of, compare_outputs
 from fleetfed.shared.wire.metric import Metric
 
 Numbers = NDArray[np.float64]

@@ -1,0 +1,1 @@
+"""Decode a model's outputs, and compare them with labels."""
