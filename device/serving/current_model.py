@@ -272,7 +272,7 @@ class CurrentModel:
         """Return the PyTorch module's function for inference; None without a module."""
         if self._module is None:
             return None
-        from fleetfed.shared.model.torch_graph import TorchGraph
+        from fleetfed.shared.model.torch.graph import TorchGraph
 
         card = ModelCard.decode(path.with_suffix(".card").read_bytes())
         return TorchGraph(self._module, path.read_bytes(), card).get_signature_runner("infer")

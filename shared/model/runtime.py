@@ -93,6 +93,6 @@ def load_torch_module(reference: str, *, threads: int = 1) -> Any:
     if not reference:
         return None
     require_torch(purpose="torch_module")
-    from fleetfed.shared.model import torch_graph
+    from fleetfed.shared.model.torch import graph
 
-    return torch_graph.load_module(reference, threads)
+    return graph.load_module(reference, threads)

@@ -125,7 +125,7 @@ def test_trial_fails_its_runtime_check_if_torch_does_not_import(
     monkeypatch.setitem(sys.modules, "torch", None)
     if error:
         del sys.modules["torch"]
-        monkeypatch.delitem(sys.modules, "fleetfed.shared.model.torch_graph", raising=False)
+        monkeypatch.delitem(sys.modules, "fleetfed.shared.model.torch.graph", raising=False)
         (site.directory / "torch.py").write_text(f"raise {error}")
         (site.directory / "safetensors.py").touch()
         monkeypatch.syspath_prepend(site.directory)

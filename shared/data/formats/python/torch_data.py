@@ -32,7 +32,7 @@ def batches(source: Any, seed: int) -> Iterator[Iterator[Any]]:
     The seed makes random transforms give the same result in every pass. Examples are held out by their content, so
     without it a held-out example could be trained on in the next round.
     """
-    from fleetfed.shared.model.torch_graph import seeded
+    from fleetfed.shared.model.torch.graph import seeded
 
     with seeded(seed):
         yield map(_as_batch, _read(source))

@@ -28,8 +28,8 @@ from fleetfed.shared.model.attachments import (
 )
 from fleetfed.shared.model.card import TRAINABLE_SIGNATURES, Input, ModelCard, Task, TensorKind
 from fleetfed.shared.model.scoring.scores import counted_mask, score_examples
-from fleetfed.shared.model.torch_outputs import main_tensor, select_example
-from fleetfed.shared.model.torch_state import check_base, copy_module, load_state
+from fleetfed.shared.model.torch.outputs import main_tensor, select_example
+from fleetfed.shared.model.torch.state import check_base, copy_module, load_state
 from fleetfed.shared.system.plugins import load_function
 from fleetfed.shared.wire.metric import Metric
 

@@ -1,0 +1,1 @@
+"""Train a PyTorch module as if it were a trainable .tflite."""
