@@ -11,7 +11,7 @@ from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Scaling
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 
 def find_anomalies(model: Model, x: Array, normal: DataSource, *, margin: float, machine: str) -> Anomaly:

@@ -14,7 +14,7 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.runtime import require_torch
+from fleetfed.shared.model.runtime.installed import require_torch
 from fleetfed.shared.model.start import Start
 
 

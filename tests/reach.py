@@ -149,7 +149,8 @@ REACH: Final = {
 _BUILDER_TESTS: Final = (
     ("tensorflow", "tests/**/test_*.py"),
     ("", "tests/models/test_zoo.py"),
-    ("", *(f"tests/shared/model/test_{name}.py" for name in ("card", "cases", "frozen_base", "interpreter", "table"))),
+    ("", *(f"tests/shared/model/test_{name}.py" for name in ("card", "cases", "frozen_base", "table"))),
+    ("", "tests/shared/model/runtime/test_interpreter.py"),
 )
 TESTS: Final = {
     "test-slow": (("slow", "tests/**/test_*.py"),),

@@ -22,7 +22,7 @@ from keras import layers
 from bench.support import mnist
 from fleetfed import simulate
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 DEVICES: Final = 10
 EACH: Final = 200

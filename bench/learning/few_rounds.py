@@ -40,8 +40,8 @@ from ai_edge_litert.interpreter import Interpreter
 import fleetfed
 from bench.support.shifted_tasks import TASKS, Examples, ShiftedTask, make_originals
 from bench.support.torch_twin import load_twin
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import write_weights
 
 DEVICES: Final = 5

@@ -34,7 +34,7 @@ import fleetfed
 from bench.support.imported_pictures import compare_inputs, int8_accuracy, time_write_backs
 from bench.training.model_on_device import random_examples
 from fleetfed.sdk.models import as_run
-from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 
 NEEDS_KERAS: Final = ("build", "step", "drift", "cache")
 PARTS: Final = (*NEEDS_KERAS, "pixels", "write-back")

@@ -20,7 +20,7 @@ from sklearn.datasets import load_digits
 
 import fleetfed
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
 
 ORIGINAL: Final = Path(__file__).parents[2] / "examples/deployed/digits_int8.tflite"
 ROUNDS: Final = 30

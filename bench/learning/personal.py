@@ -21,7 +21,7 @@ from fleetfed import simulate
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.training.personal import tune
 from fleetfed.shared.data.dataset import Dataset, split
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 DEVICES: Final = 30
 EXAMPLES: Final = 120

@@ -19,7 +19,7 @@ import numpy as np
 from bench.support import mnist
 from fleetfed import simulate
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 DEVICES: Final = 200
 EXAMPLES: Final = 120

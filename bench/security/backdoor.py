@@ -35,7 +35,7 @@ from fleetfed.sdk.simulation.rounds import SimulatedRounds
 from fleetfed.shared.aggregate.accumulator import PartialSum, decode_words, encode_words
 from fleetfed.shared.aggregate.quantize import mean_delta
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.round_scheme import derive_scheme
 

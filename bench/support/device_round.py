@@ -19,7 +19,7 @@ from fleetfed.device.training.trainer import Signals, Trainer, TrainingTask
 from fleetfed.device.training.work import Measure, WriteBack
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery

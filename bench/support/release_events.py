@@ -18,7 +18,7 @@ from bench.support.heartbeats import Heartbeats, untrained_model
 from bench.support.release_devices import DeviceData
 from fleetfed import Run, build
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 RUN_ROUNDS: Final = 20
 DEPLOYED_ROUNDS: Final = (3, 10)

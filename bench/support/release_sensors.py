@@ -26,7 +26,7 @@ from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, Mach
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 FAULT_FRACTION: Final = 0.005
 HEALTHY_PUMP_ROWS: Final = 400

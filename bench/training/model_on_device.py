@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from fleetfed.shared.model.card import ModelCard, Task, TensorKind
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Sgd
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import INT32
 
 TOKENS = 1000

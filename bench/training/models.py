@@ -31,8 +31,8 @@ from bench.training.model_on_device import random_examples
 from fleetfed.models.builder.build import BUILDER_VERSION
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire import compression
 
 HERE = Path(__file__).parent

@@ -45,9 +45,9 @@ from bench.training.step import installed_python, random_batch
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.pace import choose_training
 from fleetfed.device.training.steps import Steps
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import random_examples
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.messages import Training
 
 DEVICES: Final = 5

@@ -38,7 +38,7 @@ _TIME_STEPS: Final = """
 import time
 import numpy as np
 from fleetfed.models import zoo
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.system import memory

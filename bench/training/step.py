@@ -42,7 +42,7 @@ from bench.support.steps.translate import fedkeeper_job, feedforward_job, lstm_j
 from bench.support.steps.worker import Worker, started
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 MAX_MEAN_RATIO: Final = 0.9
 MAX_RATIO: Final = 1.75

@@ -18,7 +18,7 @@ from fleetfed.device.serving.current_model import CurrentModel
 from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.runtime import load_runtime
+from fleetfed.shared.model.runtime.installed import load_runtime
 from fleetfed.shared.patch.delta import assemble_patch
 from fleetfed.shared.patch.file_patch import make_file_patch
 from fleetfed.shared.system import health

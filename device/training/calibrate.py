@@ -18,7 +18,7 @@ from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, Mach
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.series import SHORT_HISTORY_SECONDS
 from fleetfed.shared.training.features import Batches, uncached
 

@@ -19,7 +19,7 @@ from fleetfed.shared.data.example_names import name_examples
 from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.system import memory
 

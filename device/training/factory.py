@@ -9,7 +9,7 @@ from fleetfed.device.training.flower import FlowerTrainer, is_client_app
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trainer
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
-from fleetfed.shared.model.runtime import load_torch_module
+from fleetfed.shared.model.runtime.installed import load_torch_module
 from fleetfed.shared.system.plugins import load_function
 
 

@@ -18,7 +18,6 @@ from fleetfed.shared.data.example_names import name_examples
 from fleetfed.shared.errors import DATA_MISTAKES, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Output, Task
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.mistakes import (
     MIN_CONTRADICTED_EXAMPLES,
     MIN_EXAMPLES_FOR_UNIT,
@@ -27,6 +26,7 @@ from fleetfed.shared.model.mistakes import (
     find_label_mistake,
     find_unit_mistake,
 )
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.scores import answers_of, target_of
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.training.features import Batches, uncached

@@ -17,9 +17,9 @@ from typing import Annotated, Any, Final
 import numpy as np
 
 from fleetfed.shared.errors import RemoteProtocolError
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, RmsProp, Sgd
 from fleetfed.shared.model.optimizers import Optimizer as Rule
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import Disk, write_atomic
 from fleetfed.shared.wire import codec

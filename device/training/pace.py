@@ -14,8 +14,8 @@ import numpy as np
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.attachments import DISTILLATION_TEMPERATURE
 from fleetfed.shared.model.card import Output
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Optimizer
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.scores import logits_of
 from fleetfed.shared.wire.messages import MAX_MEASURED_LEARNING_RATE
 

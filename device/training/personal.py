@@ -21,8 +21,8 @@ from fleetfed.device.training.trainer import Evaluated, Floats, InterruptedCheck
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
-from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import Sgd
+from fleetfed.shared.model.runtime.interpreter import Evaluation, Model
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.training.features import Batches, uncached
 from fleetfed.shared.wire.metric import Metric, worse_by

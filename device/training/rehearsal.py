@@ -16,8 +16,8 @@ from fleetfed.device.training.pace import Pace
 from fleetfed.device.training.trainer import TrainingTask
 from fleetfed.shared.model.arrays import Array, join
 from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.recipe import recipe_of
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.training.features import FeatureCache
 from fleetfed.shared.training.rehearsal import read_rehearsal

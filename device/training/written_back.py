@@ -12,8 +12,8 @@ from typing import Any, Final
 from fleetfed.device.training.trainer import HeldBackError
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel, load_error_of_original
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.model.write_back import write_back
 

@@ -31,8 +31,8 @@ from fleetfed.shared.model.card import (
     file_fields,
 )
 from fleetfed.shared.model.inputs_outputs import MAX_SAMPLE_RATE
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.pixels import Pixels
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import FLOAT32, write_weights
 from fleetfed.shared.model.untrained import has_trained_layers
 from fleetfed.shared.system.files import write_atomic

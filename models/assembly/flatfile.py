@@ -16,7 +16,7 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models.assembly.encoding import as_hashable, encode
-from fleetfed.shared.model.interpreter import PROTECTED_OUTPUT_PREFIX
+from fleetfed.shared.model.runtime.interpreter import PROTECTED_OUTPUT_PREFIX
 
 _SUBGRAPH_INDEX_FIELDS = (
     "initSubgraphIndex",

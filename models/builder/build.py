@@ -40,9 +40,9 @@ from fleetfed.shared.model.card import (
     file_fields,
     main_output,
 )
-from fleetfed.shared.model.interpreter import PROTECTED_OUTPUT_PREFIX
 from fleetfed.shared.model.pixels import UNKNOWN_PIXEL_RANGE
 from fleetfed.shared.model.recipe import Rehearsed, with_recipe
+from fleetfed.shared.model.runtime.interpreter import PROTECTED_OUTPUT_PREFIX
 from fleetfed.shared.model.start import Start
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 

@@ -1,6 +1,6 @@
 """The losses and the metric that a model is trained with, as functions of a batch.
 
-A batch is a mapping with the names of `fleetfed.shared.model.feeds`. Its loss is a sum of products. One factor depends
+A batch is a mapping with the names of `shared.model.runtime.feeds`. Its loss is a sum of products. One factor depends
 on the model (`Objective.terms`), and the other on weights, masks and the reduction (`Objective.shares`). So the shares
 are also the gradients that backpropagation starts with.
 """
@@ -171,7 +171,7 @@ class Objective:
         return [*shares, *(tf.reduce_sum(is_real) / example_count for _ in terms[len(shares) :])]
 
     def evaluation(self, batch: Batch, outputs: Sequence[Tensor], terms: Sequence[Tensor]) -> dict[str, Tensor]:
-        """Return the results of the signature ``evaluate``; see `fleetfed.shared.model.interpreter.Evaluation`."""
+        """Return the results of the signature ``evaluate``; see `shared.model.runtime.interpreter.Evaluation`."""
         is_real = real_examples(batch)
         loss = batch_loss(terms, self.shares(batch, terms)) * tf.reduce_sum(is_real)
         if metric_of(self.outputs) is Metric.LOSS:

@@ -23,7 +23,7 @@ def gradients(
 
     Args:
         objective: the model's objective. The model's moving statistics are updated.
-        feeds: the batch, from `fleetfed.shared.model.feeds.loss_feeds`.
+        feeds: the batch, from `fleetfed.shared.model.runtime.feeds.loss_feeds`.
         step: the step number, which determines the dropout masks.
         precise: whether to compute in float64.
 

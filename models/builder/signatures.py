@@ -15,7 +15,7 @@ A model with a frozen `Base` has two more signatures. Its ``head``, ``evaluate``
 - ``base(inputs [1, ...]) -> base_features [1, size]``
 - ``head(inputs, base_features [n, size])``: the results of ``infer``
 
-`fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` defines the update rule
+`shared.model.runtime.feeds` names the targets and weights. `shared.model.optimizers` defines the update rule
 and its hyperparameters. ``live`` exists only with batch normalization, and ``clip`` only on request. Each
 hyperparameter has the shape (1,). No input is a scalar, because LiteRT's aarch64 wheels corrupt the heap when they
 resize one. The training signatures of a model that rehearses also take ``original_logits`` and ``is_rehearsed``.

@@ -29,9 +29,9 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.card import ModelCard, TensorKind
-from fleetfed.shared.model.feeds import loss_feeds
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
+from fleetfed.shared.model.runtime.feeds import loss_feeds
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import write_weights
 
 Floats = NDArray[np.float32]

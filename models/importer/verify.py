@@ -18,9 +18,9 @@ from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
+from fleetfed.shared.model.runtime.interpreter import Model
 
 _FLOAT_RELATIVE_TOLERANCE: Final = 2e-3
 """Rounding in float32 explains an error up to this size. A correct file usually stays below 1e-5."""

@@ -15,7 +15,7 @@ from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.example_names import name_examples
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.untrained import is_untrained
 
 _MAX_POOLED_EXAMPLES: Final = 512

@@ -23,7 +23,7 @@ from fleetfed.sdk.comparison.experiment import Experiment, InitialModel, Round
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.system.logs import warn_once
 from fleetfed.shared.training.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.training.features import FeatureCache

@@ -14,7 +14,7 @@ from fleetfed.device.update import TRAINING_STREAM, seed_of
 from fleetfed.sdk.comparison.experiment import Experiment
 from fleetfed.sdk.data.device_data import DeviceData
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.messages import Eligibility, Training
 
 

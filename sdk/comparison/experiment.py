@@ -16,7 +16,7 @@ from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Floats, Trainer
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.wire.messages import Training, TrainPurpose
 

@@ -20,7 +20,7 @@ from fleetfed.shared import config
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.runtime import load_torch_module
+from fleetfed.shared.model.runtime.installed import load_torch_module
 
 
 async def compare_release(fleet: FleetProcesses, client: ControlClient, view: View) -> OriginalComparison | None:

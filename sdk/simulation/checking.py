@@ -18,9 +18,9 @@ from fleetfed.sdk.simulation.building import Simulation, site_sizes
 from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.mistakes import may_judge
 from fleetfed.shared.model.optimizers import RmsProp
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer, Robust
 
 

@@ -12,7 +12,7 @@ from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task, weight_feeds
-from fleetfed.shared.model.feeds import weights_of
+from fleetfed.shared.model.runtime.feeds import weights_of
 from fleetfed.shared.model.scoring.scores import counted_mask
 
 Setting = str | Mapping[str, float] | None

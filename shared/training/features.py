@@ -20,7 +20,7 @@ from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import FEATURES_NAME, ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.system import progress
 from fleetfed.shared.training.feature_store import FeatureStore, Value
 

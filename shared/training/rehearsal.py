@@ -17,7 +17,7 @@ from fleetfed.shared.data.fitting import inputs
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.detections import agreement
 from fleetfed.shared.model.scoring.scores import answers_of, score_examples
 from fleetfed.shared.wire.metric import AGREEMENT_KEY

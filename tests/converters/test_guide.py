@@ -16,7 +16,7 @@ from fleetfed_testing.documents import ROOT, Reader, steps
 import fleetfed
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 pytestmark = pytest.mark.converters
 

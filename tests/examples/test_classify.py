@@ -12,7 +12,7 @@ from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.serving.release import describe
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.models import zoo
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 ROOT = Path(__file__).parents[2]
 

@@ -18,7 +18,7 @@ from fleetfed.sdk.local import layout
 from fleetfed.shared import toml_text
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.messages import Command
 
 

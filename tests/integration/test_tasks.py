@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.training.operator_versions import So
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire import compression
 from fleetfed.shared.wire.messages import Optimizer
 from fleetfed.shared.wire.metric import Metric, Score

@@ -5,8 +5,8 @@ import pytest
 
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights, split_weights
 
 PARAMETERS = {

@@ -26,7 +26,7 @@ from fleetfed.device.training.calibrate import calibrate_detector
 from fleetfed.device.training.faas_messages import SECRET_HEADER, Action, Call, Reply
 from fleetfed.models import zoo
 from fleetfed.sdk.models import as_run
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire import codec, compression
 
 RECORDS: Final = {

@@ -8,8 +8,8 @@ from fleetfed_testing.pacing import assert_offsets_soften_the_loss
 import fleetfed
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.rebuilt import in_fleets_file
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.recipe import recipe_of
+from fleetfed.shared.model.runtime.interpreter import Model
 
 torch = pytest.importorskip("torch")
 nn = torch.nn

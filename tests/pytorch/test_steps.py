@@ -17,8 +17,8 @@ from torch.nn import functional
 import fleetfed
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import file_fields
-from fleetfed.shared.model.interpreter import Adam, Model, Sgd
 from fleetfed.shared.model.optimizers import RmsProp
+from fleetfed.shared.model.runtime.interpreter import Adam, Model, Sgd
 from fleetfed.shared.model.tensors import flat_weights
 from tests.pytorch.nets import cnn, digits
 

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fleetfed.models import zoo
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 
 MODEL = "fedkeeper_cnn"

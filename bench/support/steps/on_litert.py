@@ -10,8 +10,8 @@ import numpy as np
 from bench.support.steps.job import ADAM_EPSILON, LEARNING_RATE
 from bench.support.steps.worker import Step, serve
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 
 
 def training_step(path: Path) -> list[Step]:

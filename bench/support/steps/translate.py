@@ -12,7 +12,7 @@ from bench.support.steps.job import Array, Job, Operator
 from fleetfed.models.importer.layers import find_layers
 from fleetfed.models.importer.network import ABSENT_TENSOR, Network, Node, read_network
 from fleetfed.models.importer.original import Original
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import split_weights
 
 _OMITTED_OPERATORS: Final = frozenset({"SOFTMAX", "SHAPE", "STRIDED_SLICE", "PACK"})

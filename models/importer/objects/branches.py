@@ -15,7 +15,7 @@ from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
 from fleetfed.shared.model.stored import StoredTensor
 
 ByClass = Callable[[Tensor], Tensor]

@@ -19,7 +19,7 @@ from fleetfed.device.serving.release import describe
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 EXAMPLES = np.random.default_rng(1).random((20, 8, 8, 1), dtype=np.float32)
 

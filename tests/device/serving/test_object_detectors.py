@@ -11,7 +11,7 @@ from fleetfed.device.config import PersonalConfig
 from fleetfed.device.serving.release import is_far_worse
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError, HeldBack
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
 from fleetfed.shared.wire.metric import Metric
 from tests.device.serving.test_release import ReleaseHarness
 from tests.device.serving.test_written_back import released

@@ -33,7 +33,7 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.messages import BlobRef, Release
 from fleetfed.shared.wire.metric import Metric

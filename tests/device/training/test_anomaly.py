@@ -24,7 +24,7 @@ from fleetfed.sdk.run import Run
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.model.table import write_weights
 from tests.integration.test_tasks import model
 

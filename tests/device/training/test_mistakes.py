@@ -13,7 +13,7 @@ from fleetfed.device.training.mistakes import find_mistake
 from fleetfed.device.training.trainer import TrainingCancelledError
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import DataProblem
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 FIVE, TWO, REGRESSION = classifier(), classifier((0, 1)), regression()
 X, Y = class_examples()

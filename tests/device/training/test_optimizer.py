@@ -12,8 +12,8 @@ import pytest
 
 from fleetfed.device.training.optimizer import OptimizerState, build_optimizer
 from fleetfed.models import zoo
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Optimizer, RmsProp, Sgd
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.system.files import Disk
 from fleetfed.shared.wire.messages import Optimizer as Name
 from fleetfed.shared.wire.messages import Training

@@ -18,8 +18,8 @@ from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.weighting import assign_weight
 from fleetfed.models.export.graph import Operator
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer, Training
 from tests.device.training.test_blends import task_of, train
 

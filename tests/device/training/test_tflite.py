@@ -116,7 +116,7 @@ def test_delta_equals_the_weight_change_and_the_model_file_is_unchanged(files: P
     assert (files / "model.tflite").read_bytes() == MODEL.data
     moved = trainer.train(task(files, epochs=3))
     start = read_weights(MODEL.data, CARD.table)
-    from fleetfed.shared.model.interpreter import Model
+    from fleetfed.shared.model.runtime.interpreter import Model
 
     model = Model(files / "model.tflite", CARD)
     model.set_weights(start + moved.delta)

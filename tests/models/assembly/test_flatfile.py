@@ -13,8 +13,8 @@ from fleetfed.models.assembly import flatfile
 from fleetfed.models.assembly.encoding import as_hashable, encode
 from fleetfed.models.autodiff.graph import File, Graph
 from fleetfed.models.autodiff.tensor import Tensor
-from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
+from fleetfed.shared.model.runtime.interpreter import Model
 
 
 def parse(data):

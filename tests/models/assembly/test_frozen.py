@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fleetfed.shared.model.interpreter import Model, Sgd
+from fleetfed.shared.model.runtime.interpreter import Model, Sgd
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
 

@@ -11,7 +11,7 @@ from fleetfed.models.autodiff.convolutions import convolve
 from fleetfed.models.autodiff.graph import File, Graph
 from fleetfed.models.autodiff.tensor import Tensor, backward, watch
 from fleetfed.models.autodiff.windows import Window
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
 
 TOLERANCE = 5e-6
 SAME = ((1, 1), (1, 1))

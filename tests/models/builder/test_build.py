@@ -13,7 +13,7 @@ from fleetfed.models import zoo
 from fleetfed.models.builder.build import _builder_name
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model, Sgd
+from fleetfed.shared.model.runtime.interpreter import Model, Sgd
 from fleetfed.shared.model.table import read_weights
 
 tensorflow = pytest.mark.tensorflow

@@ -71,7 +71,7 @@ def test_second_build_converts_nothing_and_has_its_own_weights_and_names(tmp_pat
     import keras
 
     from fleetfed.models import builder
-    from fleetfed.shared.model.interpreter import Model
+    from fleetfed.shared.model.runtime.interpreter import Model
 
     monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path))
     first, second = (keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, "softmax")]) for _ in range(2))

@@ -13,7 +13,7 @@ from fleetfed.models.export.inference import make_inference_file
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.arrays import part_of
-from fleetfed.shared.model.interpreter import Model, Sgd
+from fleetfed.shared.model.runtime.interpreter import Model, Sgd
 from fleetfed.shared.training.class_weights import apply_class_weights, class_weights
 
 pytestmark = MARKS

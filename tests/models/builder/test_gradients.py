@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 from fleetfed_testing import model_cases
 
-from fleetfed.shared.model.feeds import loss_feeds
 from fleetfed.shared.model.optimizers import MOVING_STATISTIC_MOMENTUM
+from fleetfed.shared.model.runtime.feeds import loss_feeds
 
 pytestmark = [
     pytest.mark.tensorflow,

@@ -10,8 +10,8 @@ from fleetfed_testing.pacing import assert_offsets_soften_the_loss
 import fleetfed
 from fleetfed.models.assembly.rebuilt import in_fleets_file
 from fleetfed.models.builder import build
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.recipe import recipe_of
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 
 keras = pytest.importorskip("keras")

@@ -12,7 +12,7 @@ from fleetfed.models import zoo
 from fleetfed.models.export.compare import Comparison, predict
 from fleetfed.models.export.graph import Operator, encode
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.metric import Metric, Score
 
 

@@ -8,7 +8,7 @@ from fleetfed.models.export.graph import interpreter_of, parse
 from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.patch.delta import apply_patch, make_patch
 

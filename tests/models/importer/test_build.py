@@ -13,8 +13,8 @@ from fleetfed.models.importer.rules import OPERATOR_RULES
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task
-from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.pixels import UNIT_PIXEL_RANGE, UNKNOWN_PIXEL_RANGE
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 
 ORIGINAL = DIGITS_INT8.read_bytes()
 

@@ -15,7 +15,7 @@ from fleetfed.models.importer.build import build
 from fleetfed.models.importer.network import read_network
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model import ordinary
-from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.model.write_back import write_back
 

@@ -5,7 +5,7 @@ from fleetfed_testing.deployed import imported, run_as_application
 from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 from fleetfed.models.export.graph import Operator, encode
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.model.write_back import write_back
 

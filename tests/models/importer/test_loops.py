@@ -15,7 +15,7 @@ from fleetfed.models.export.graph import Graph, Operator, encode, parse
 from fleetfed.models.importer.loops import may_run_forever
 from fleetfed.models.importer.original import predict
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.write_back import write_back
 
 X = numbers(24, 6, 2)

@@ -16,7 +16,7 @@ from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.sensors import description
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire import compression
 

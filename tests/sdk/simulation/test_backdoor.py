@@ -15,7 +15,7 @@ from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, TrainingTask
 from fleetfed.sdk.data import datasets
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 DEVICE = DeviceConfig(identity=Path(), state=Path(), broker=DeviceEndpoint(host="none"))
 

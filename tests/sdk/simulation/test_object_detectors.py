@@ -13,7 +13,7 @@ from fleetfed.sdk.run import Run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.training import features
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*classes that are not trained", "ignore:.*has learned little")

@@ -10,8 +10,8 @@ from fleetfed_testing.pretrained import CARD, FILE, X, Y, task
 
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.model.card import TRAINABLE_SIGNATURES
-from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.probe import probe
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 
 assert CARD.features
 

@@ -208,7 +208,7 @@ def normalized() -> Any:
 def test_built_model_training_matches_keras(normalized: Any, name: str, live: bool) -> None:
     import tensorflow as tf
 
-    from fleetfed.shared.model.interpreter import Model
+    from fleetfed.shared.model.runtime.interpreter import Model
 
     model, loss, built = normalized
     # An epsilon that is not tiny: else steps along a gradient of almost zero are the signs of rounding errors.

@@ -11,8 +11,8 @@ import pytest
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input
-from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe, random_examples
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.system import progress
 
 MODEL = zoo.load("digits", seed=1)

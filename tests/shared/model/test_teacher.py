@@ -17,7 +17,7 @@ from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.attachments import Blends, Span
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.model.teacher import read_teacher
 

@@ -12,7 +12,7 @@ import pytest
 
 from fleetfed.models.builder.environment import require_tensorflow
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.runtime import load_torch_module
+from fleetfed.shared.model.runtime.installed import load_torch_module
 from fleetfed.shared.system import extras
 
 SCRIPTS = {

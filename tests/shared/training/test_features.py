@@ -14,7 +14,7 @@ from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Signals
 from fleetfed.device.training.work import Tune
 from fleetfed.models.export.inference import inference_card, make_inference_file
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.training import feature_store, features
 
 assert CARD.features

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
 from fleetfed.shared.model.scoring.detections import pairwise_iou
 from fleetfed_testing.box_exports import write_export
 from fleetfed_testing.object_detectors import squares, ssd

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model, Sgd
+from fleetfed.shared.model.runtime.interpreter import Adam, Model, Sgd
 
 
 def updates(path: Path) -> dict[str, NDArray[np.float32]]:

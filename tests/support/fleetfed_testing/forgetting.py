@@ -12,7 +12,7 @@ import pytest
 import fleetfed
 from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.attachments import DISTILLATION_TEMPERATURE, IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed_testing.deployed import digits
 
 

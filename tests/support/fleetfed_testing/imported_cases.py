@@ -13,8 +13,8 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model, Optimizer, Sgd
 from fleetfed.shared.model.optimizers import RmsProp
+from fleetfed.shared.model.runtime.interpreter import Adam, Model, Optimizer, Sgd
 from fleetfed_testing.model_cases import TOLERANCE, worst
 
 DIRECTORY = Path(os.environ.get("FLEETFED_MODEL_CASES", "/nonexistent")) / "imported"

@@ -25,7 +25,7 @@ from fleetfed.shared.aggregate.accumulator import Accumulator
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.envelope import Digest

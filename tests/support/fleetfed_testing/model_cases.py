@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model, Sgd
+from fleetfed.shared.model.runtime.interpreter import Adam, Model, Sgd
 
 TOLERANCE = 1e-4
 RULES: dict[str, Sgd | Adam] = {

@@ -15,7 +15,7 @@ from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import TrainingTask
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire import compression
 from fleetfed.shared.wire.messages import Eligibility, Training
 

@@ -2,4 +2,6 @@
 
 from typing import Final
 
-DESCRIBE_RUNTIME: Final = "from fleetfed.shared.model.runtime import describe_runtime; print(describe_runtime())"
+DESCRIBE_RUNTIME: Final = (
+    "from fleetfed.shared.model.runtime.installed import describe_runtime; print(describe_runtime())"
+)

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.installed import make_interpreter
 
 DIRECTORY = Path(os.environ.get("FLEETFED_MODEL_CASES", "/nonexistent")) / "rules"
 TOLERANCE = 3e-6

@@ -10,7 +10,7 @@ from fleetfed_testing.small_graphs import Writer, numbers
 
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.wire.metric import Metric
 from tests.models.importer.objects.test_families import X, Y, f1_of, released, trained
 

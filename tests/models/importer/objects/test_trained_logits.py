@@ -6,7 +6,7 @@ from fleetfed_testing.deployed import imported
 from fleetfed_testing.object_detectors import FAMILIES, original, squares
 
 from fleetfed.models.importer.objects import program
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 
 
 def loss_and_gradient(built):

@@ -8,11 +8,11 @@ from fleetfed_testing.deployed import DIGITS_INT8, changed, digits, imported
 from fleetfed_testing.small_graphs import trained
 
 from fleetfed.shared.errors import LocalProtocolError
-from fleetfed.shared.model import constant_graph, forward
-from fleetfed.shared.model.constant_graph import ConstantGraph
-from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.probe import random_examples
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime import constant_graph, forward
+from fleetfed.shared.model.runtime.constant_graph import ConstantGraph
+from fleetfed.shared.model.runtime.installed import make_interpreter
+from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.model.table import read_weights
 
 

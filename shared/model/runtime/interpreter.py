@@ -24,10 +24,10 @@ from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import join, part_of
 from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
 from fleetfed.shared.model.card import FEATURES_NAME, ModelCard, TensorKind
-from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
-from fleetfed.shared.model.forward import ConstantForward
 from fleetfed.shared.model.optimizers import Adam, Optimizer, RmsProp, Sgd
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
+from fleetfed.shared.model.runtime.forward import ConstantForward
+from fleetfed.shared.model.runtime.installed import make_interpreter
 from fleetfed.shared.model.scoring.detection_scores import BoxCounts, count_boxes, f1_score
 from fleetfed.shared.model.scoring.scores import score_examples
 from fleetfed.shared.model.table import check_flat, split_weights

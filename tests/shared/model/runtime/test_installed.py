@@ -10,7 +10,7 @@ from fleetfed_testing.runtime_report import DESCRIBE_RUNTIME
 
 INFER_TWICE = """
 from fleetfed.models import zoo
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.probe import random_examples
 
 built = zoo.load("digits")

@@ -1,6 +1,6 @@
 """Check examples, targets and weights against a model card, and name them as the file's signatures do.
 
-`fleetfed.shared.model.interpreter.Model` describes the arrays.
+`fleetfed.shared.model.runtime.interpreter.Model` describes the arrays.
 """
 
 from __future__ import annotations

@@ -9,11 +9,11 @@ from fleetfed_testing.model_vectors import STEPS, TOLERANCE, digest, distance, i
 from fleetfed.models import zoo
 from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
-from fleetfed.shared.model.interpreter import Adam, Model, Sgd
 from fleetfed.shared.model.optimizers import RmsProp
+from fleetfed.shared.model.runtime.interpreter import Adam, Model, Sgd
 from fleetfed.shared.model.table import read_weights, write_weights
 
-VECTORS = Path(__file__).parents[2] / "vectors"
+VECTORS = Path(__file__).parents[3] / "vectors"
 RULES: dict[str, Sgd | Adam] = {
     "sgd": Sgd(lr=0.05, momentum=0.9),
     "adam": Adam(lr=0.002),

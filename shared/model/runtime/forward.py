@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.constant_graph import ConstantGraph
-from fleetfed.shared.model.runtime import make_interpreter
+from fleetfed.shared.model.runtime.constant_graph import ConstantGraph
+from fleetfed.shared.model.runtime.installed import make_interpreter
 from fleetfed.shared.model.table import split_weights
 
 FORWARD_SIGNATURES: Final = ("infer", "evaluate")

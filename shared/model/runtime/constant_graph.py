@@ -16,7 +16,7 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.flatbuffer import Table, view
-from fleetfed.shared.model.flatbuffer_prefix import Prefix
+from fleetfed.shared.model.runtime.flatbuffer_prefix import Prefix
 
 MIN_MULTIPLICATIONS = 500_000
 """Per example. Below this, opening another interpreter for each set of weights costs more than it saves."""

@@ -7,7 +7,7 @@ import logging
 from typing import Any
 
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.xnnpack import Xnnpack, start_xnnpack
+from fleetfed.shared.model.runtime.xnnpack import Xnnpack, start_xnnpack
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.logs import warn_once
 

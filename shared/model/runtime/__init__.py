@@ -1,0 +1,1 @@
+"""Run the signatures of a trainable file."""
