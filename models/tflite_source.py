@@ -15,7 +15,7 @@ from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.flatbuffer import Table
-from fleetfed.shared.model.write_back import original_of, write_back
+from fleetfed.shared.model.ordinary.write_back import original_of, write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.training.rehearsal import stored_examples
 from fleetfed.shared.wire import limits

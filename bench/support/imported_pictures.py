@@ -16,8 +16,8 @@ import fleetfed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import DataError
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.table import read_weights, write_weights
-from fleetfed.shared.model.write_back import write_back
 
 APPLICATIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "pretrainedResnet_quant.tflite": lambda x: x - 128.0,

@@ -215,8 +215,8 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
     from fleetfed.models import tflite_source
     from fleetfed.models.importer.original import predict_batches
     from fleetfed.shared.model.card import ModelCard
+    from fleetfed.shared.model.ordinary.write_back import original_of, write_back
     from fleetfed.shared.model.runtime.interpreter import Model
-    from fleetfed.shared.model.write_back import original_of, write_back
     from fleetfed.shared.system.files import write_atomic
 
     card = ModelCard.decode(encoded)

@@ -19,7 +19,7 @@ from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary import OrdinaryModel, load_error_of_original
+from fleetfed.shared.model.ordinary.application import OrdinaryModel, load_error_of_original
 from fleetfed.shared.model.runtime.constant_graph import ConstantGraph
 from fleetfed.shared.model.runtime.forward import open_runner
 from fleetfed.shared.model.runtime.installed import make_interpreter

@@ -19,10 +19,10 @@ from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.ordinary_scores import OrdinaryScores, score_ordinary
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.ordinary_scores import OrdinaryScores, score_ordinary
+from fleetfed.shared.model.ordinary.write_back import original_of
 from fleetfed.shared.model.tensors import map_file
-from fleetfed.shared.model.write_back import original_of
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
 from fleetfed.shared.wire.metric import Metric
 

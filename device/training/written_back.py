@@ -12,10 +12,10 @@ from typing import Any, Final
 from fleetfed.device.training.trainer import HeldBackError
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary import OrdinaryModel, load_error_of_original
+from fleetfed.shared.model.ordinary.application import OrdinaryModel, load_error_of_original
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.tensors import map_file
-from fleetfed.shared.model.write_back import write_back
 
 _log = logging.getLogger(__name__)
 

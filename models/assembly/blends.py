@@ -10,7 +10,7 @@ from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.size import DEFAULT_MAX_FILE_BYTES
 from fleetfed.shared.model.attachments import Blends, Span
 from fleetfed.shared.model.card import file_fields
-from fleetfed.shared.model.teacher import pack_weights
+from fleetfed.shared.model.ordinary.teacher import pack_weights
 from fleetfed.shared.system.output import format_size
 
 TEACHER_METADATA_KEY: Final = "first_weights"

@@ -15,7 +15,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.ordinary import dequantize, quantize
+from fleetfed.shared.model.ordinary.application import dequantize, quantize
 from fleetfed.shared.model.scoring.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.scoring.scores import score_examples
 from fleetfed.shared.wire.metric import AP50_KEY, Metric, Score

@@ -13,5 +13,5 @@
 
 For an object detector, `objects` replaces stage 3.
 `description` adds the `pixel_range` and the class names, from the options or the file's `metadata`.
-`fleetfed.shared.model.write_back` puts trained weights into the original file again.
+`fleetfed.shared.model.ordinary.write_back` puts trained weights into the original file again.
 """

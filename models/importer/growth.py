@@ -13,7 +13,7 @@ from fleetfed.models.importer.interface import OUTPUT_ACTIVATIONS
 from fleetfed.models.importer.network import ABSENT_TENSOR, Network, Node, parse_original, read_network
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.stored import StoredTensor
+from fleetfed.shared.model.ordinary.stored import StoredTensor
 
 _MEMORY_PLAN_METADATA_NAME: Final = b"OfflineMemoryAllocation"
 """TFLite Micro's precomputed memory offsets of all tensors. They are dropped, since grown tensors would overlap."""

@@ -13,7 +13,7 @@ from fleetfed.models.importer.interface import OUTPUT_ACTIVATIONS, last_operator
 from fleetfed.models.importer.network import ABSENT_TENSOR, Network, Node
 from fleetfed.models.importer.rules.shapes import PASS_THROUGH_OPERATORS
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.stored import StoredTensor
+from fleetfed.shared.model.ordinary.stored import StoredTensor
 
 PER_CLASS_OPERATORS: Final = PASS_THROUGH_OPERATORS | {
     "MEAN",

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, Network, Node
 from fleetfed.shared.model import start
+from fleetfed.shared.model.ordinary.write_back import BIAS_ROLE, KERNEL_ROLE, filter_gains
 from fleetfed.shared.model.start import Source, Start, guess_start
-from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, filter_gains
 
 _LSTM_GATES: Final = ("input", "forget", "cell", "output")
 _WEIGHT_INPUTS_BY_OPERATOR: Final[dict[str, dict[str, int]]] = {

@@ -17,7 +17,7 @@ from fleetfed.models.export.graph import parse
 from fleetfed.models.importer.sparse import densify
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.flatbuffer import address_of
-from fleetfed.shared.model.stored import Grid, StoredTensor, make_grid
+from fleetfed.shared.model.ordinary.stored import Grid, StoredTensor, make_grid
 
 LSTM: Final = "UNIDIRECTIONAL_SEQUENCE_LSTM"
 WHILE: Final = "WHILE"

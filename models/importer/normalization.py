@@ -17,9 +17,9 @@ from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, TensorKind
+from fleetfed.shared.model.ordinary.write_back import BATCH_NORM_EPSILON, BIAS_ROLE, KERNEL_ROLE
 from fleetfed.shared.model.pixels import picture_shape
 from fleetfed.shared.model.runtime.installed import make_interpreter
-from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON, BIAS_ROLE, KERNEL_ROLE
 
 _MIN_PICTURE_SIDE_PIXELS: Final = 8
 _MAX_PICTURE_ASPECT_RATIO: Final = 4

@@ -13,10 +13,10 @@ from fleetfed.models.importer.loops import Loop, may_run_forever
 from fleetfed.models.importer.network import ABSENT_TENSOR, Network, parse_original
 from fleetfed.shared.model.attachments import Origin, OriginLayer
 from fleetfed.shared.model.flatbuffer import address_of
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import BIAS_ROLE, KERNEL_ROLE, hash_weights, write_back
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, hash_weights, write_back
 from fleetfed.shared.system.output import format_size
 
 RELEASES_TRAINABLE_NOTE: Final = (

@@ -17,10 +17,10 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.attachments import MAX_REHEARSAL_BYTES, Rehearsal
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.ordinary.teacher import deny_added_classes
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.detections import as_target
 from fleetfed.shared.model.scoring.scores import answers_of
-from fleetfed.shared.model.teacher import deny_added_classes
 from fleetfed.shared.system.output import format_size
 
 _MIN_EXAMPLES: Final = 16

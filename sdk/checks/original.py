@@ -25,9 +25,9 @@ from fleetfed.shared.aggregate.outliers import drop_outliers
 from fleetfed.shared.data.dataset import Dataset, declared_part
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import differs_from_import, original_of
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import differs_from_import, original_of
 from fleetfed.shared.wire.metric import Metric
 
 _UNITS_ADVICE: Final = (

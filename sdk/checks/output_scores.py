@@ -14,12 +14,12 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.chance import MAX_SCORE_ON_MISTAKES, ONLY_MISTAKES_ADVICE
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.balanced import Tally, tally_targets, total_of
 from fleetfed.shared.model.scoring.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.scoring.scores import OutputComparison, answers_of, compare_outputs, score_output
-from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.wire.metric import Metric, Score
 

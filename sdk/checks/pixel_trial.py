@@ -14,7 +14,7 @@ import numpy as np
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.chance import is_near_chance
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
 from fleetfed.shared.model.pixels import COMMON_PIXEL_RANGES, ask_for_range
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.detection_scores import match, measure_matches

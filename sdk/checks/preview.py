@@ -32,7 +32,7 @@ from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.boxes import Objects
 from fleetfed.shared.model.card import Input, ModelCard
 from fleetfed.shared.model.chance import has_trained_head, is_near_chance, likely_causes, tags_sound
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.scoring.detections import detect, labeled

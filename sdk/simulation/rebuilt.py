@@ -7,7 +7,7 @@ from dataclasses import replace
 from fleetfed.models.tflite_source import import_hash
 from fleetfed.sdk.run import Run
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.write_back import differs_from_import
+from fleetfed.shared.model.ordinary.write_back import differs_from_import
 
 
 def is_rebuilt(start: Run, file: bytes, card: ModelCard) -> bool:

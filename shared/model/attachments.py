@@ -120,7 +120,7 @@ class Blends:
 
     Attributes:
         teacher: the location of a copy of the first weights, or None if the `Origin` has them. See
-            `fleetfed.shared.model.teacher`.
+            `fleetfed.shared.model.ordinary.teacher`.
     """
 
     teacher: Span | None = None

@@ -17,11 +17,11 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.optimizers import Adam, Sgd
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import original_of
 from fleetfed.shared.model.runtime.forward import FORWARD_SIGNATURES
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.tensors import map_file
-from fleetfed.shared.model.write_back import original_of
 from fleetfed.shared.system import memory, progress
 
 

@@ -11,10 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
+from fleetfed.shared.model.ordinary.write_back import BIAS_ROLE, KERNEL_ROLE, differs_from_import
 from fleetfed.shared.model.recipe import start_of
 from fleetfed.shared.model.start import Layer, Source, Start, guess_start, layers_of
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, differs_from_import
 
 
 def is_untrained(file: bytes, card: ModelCard) -> bool:

@@ -31,8 +31,8 @@ from fleetfed.shared import config
 from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.optimizers import Sgd
+from fleetfed.shared.model.ordinary.write_back import original_of
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import original_of
 from fleetfed.shared.mqtt.assignment import read_member_config
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import strip_checksum

@@ -15,8 +15,8 @@ from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.ordinary.stored import StoredTensor
 from fleetfed.shared.model.runtime.installed import make_interpreter
-from fleetfed.shared.model.stored import StoredTensor
 
 ByClass = Callable[[Tensor], Tensor]
 """Gives a detector's logits the shape (n, candidates, classes)."""

@@ -18,8 +18,8 @@ from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.export.graph import encode_aligned
 from fleetfed.models.importer.network import parse_original
 from fleetfed.shared.errors import HeldBack
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import write_back
 from tests.device.serving.test_release import ReleaseHarness
 from tests.device.serving.test_written_back import released
 

@@ -26,7 +26,7 @@ from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError, DataError
-from fleetfed.shared.model.ordinary import dequantize
+from fleetfed.shared.model.ordinary.application import dequantize
 from tests.shared.data.examples import X, card, write_image
 
 DAY = 86_400

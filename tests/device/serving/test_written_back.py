@@ -15,10 +15,10 @@ from fleetfed.device.training import written_back
 from fleetfed.models.export.graph import Operator, encode
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.arrays import join
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.scoring.scores import imported_losses
-from fleetfed.shared.model.write_back import write_back
 from tests.device.serving.test_release import ReleaseHarness
 
 ORIGINAL = DIGITS_INT8.read_bytes()

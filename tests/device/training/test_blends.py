@@ -28,8 +28,8 @@ from fleetfed.models.export.graph import Operator
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.model.ordinary.teacher import read_teacher
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.teacher import read_teacher
 from fleetfed.shared.training.features import uncached
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 

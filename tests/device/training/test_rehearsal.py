@@ -20,7 +20,7 @@ from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.write_back import write_back
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.training.rehearsal import read_rehearsal
 
 pytestmark = pytest.mark.filterwarnings("ignore:the data lacks")

@@ -16,8 +16,8 @@ from fleetfed.device.purposes.jobs import EvaluationJob
 from fleetfed.device.training.tflite import TfliteTrainer, measure
 from fleetfed.device.training.trainer import Signals
 from fleetfed.shared import config
-from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.write_back import write_back
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery, CountQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose
 from fleetfed.shared.wire.metric import Metric

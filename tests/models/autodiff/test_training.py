@@ -10,8 +10,8 @@ from fleetfed.models.assembly.built import assemble
 from fleetfed.models.autodiff.program import Program, Weight
 from fleetfed.models.autodiff.signatures import write_program
 from fleetfed.shared.model.card import Input, Output, Task, TensorKind
+from fleetfed.shared.model.ordinary.write_back import BATCH_NORM_EPSILON
 from fleetfed.shared.model.runtime.interpreter import Model, Sgd
-from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON
 
 SAMPLE_WEIGHTS = np.array([0.5, 2.0, 1.0, 0.0], np.float32)
 """The last example is padding."""

@@ -14,10 +14,10 @@ from fleetfed.models.export.integer import make_integer_file
 from fleetfed.models.importer.build import build
 from fleetfed.models.importer.network import read_network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.shared.model import ordinary
+from fleetfed.shared.model.ordinary import application
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.model.table import write_weights
-from fleetfed.shared.model.write_back import write_back
 
 pytestmark = MARKS
 keras = tf.keras
@@ -144,9 +144,9 @@ def in_litert(file, x):
     (fed,), (output,) = interpreter.get_input_details(), interpreter.get_output_details()
     results = []
     for example in x:
-        interpreter.set_tensor(fed["index"], ordinary.quantize(example[None], fed))
+        interpreter.set_tensor(fed["index"], application.quantize(example[None], fed))
         interpreter.invoke()
-        results.append(ordinary.dequantize(interpreter.get_tensor(output["index"]), output))
+        results.append(application.dequantize(interpreter.get_tensor(output["index"]), output))
     return np.concatenate(results)
 
 
@@ -157,9 +157,9 @@ def in_micro(file, x):
     (fed,), (output,) = layout.get_input_details(), layout.get_output_details()
     results = []
     for example in x:
-        micro.set_input(ordinary.quantize(example[None], fed), 0)
+        micro.set_input(application.quantize(example[None], fed), 0)
         micro.invoke()
-        results.append(ordinary.dequantize(micro.get_output(0), output))
+        results.append(application.dequantize(micro.get_output(0), output))
     return np.concatenate(results)
 
 

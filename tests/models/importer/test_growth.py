@@ -12,8 +12,8 @@ from fleetfed.models.export.graph import Operator, encode, interpreter_of
 from fleetfed.models.loader import load_model
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.untrained import is_untrained
-from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.training.rehearsal import stored_examples
 
 ORIGINAL = DIGITS_INT8.read_bytes()

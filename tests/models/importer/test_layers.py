@@ -5,9 +5,9 @@ from fleetfed_testing.deployed import imported, run_as_application
 from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 from fleetfed.models.export.graph import Operator, encode
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights, write_weights
-from fleetfed.shared.model.write_back import write_back
 
 
 def test_vector_that_is_added_to_a_matrix_product_learns_as_its_bias_and_is_written_back() -> None:

@@ -15,8 +15,8 @@ from fleetfed.models.export.graph import Graph, Operator, encode, parse
 from fleetfed.models.importer.loops import may_run_forever
 from fleetfed.models.importer.original import predict
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import write_back
 
 X = numbers(24, 6, 2)
 X[::2, 4:] = 0  # The masked model skips these steps.

@@ -8,9 +8,9 @@ from fleetfed.models.export.graph import encode_aligned
 from fleetfed.models.importer.network import parse_original
 from fleetfed.models.importer.original import predict
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import write_back
 
 
 @pytest.mark.long_cases

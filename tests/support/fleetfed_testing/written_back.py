@@ -11,9 +11,9 @@ import numpy as np
 
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.probe import probe, random_examples
-from fleetfed.shared.model.write_back import write_back
 
 if TYPE_CHECKING:
     from fleetfed.models.assembly.built import BuiltModel

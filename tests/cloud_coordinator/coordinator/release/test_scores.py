@@ -14,8 +14,8 @@ from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, 
 from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.table import write_weights
-from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.metric import Metric

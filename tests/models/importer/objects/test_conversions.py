@@ -5,9 +5,9 @@ import pytest
 from fleetfed_testing.deployed import changed, imported
 
 from fleetfed.models.export.graph import interpreter_of
-from fleetfed.shared.model.ordinary import OrdinaryModel, dequantize, quantize
+from fleetfed.shared.model.ordinary.application import OrdinaryModel, dequantize, quantize
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import write_back
 
 tf = pytest.importorskip("tensorflow")
 pytestmark = pytest.mark.tensorflow

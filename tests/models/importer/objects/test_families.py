@@ -11,11 +11,11 @@ from fleetfed_testing.object_detectors import FAMILIES, NAMES, model, original, 
 
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.model.scoring.detection_scores import count_boxes, f1_score
 from fleetfed.shared.model.scoring.detections import agreement, detect, pairwise_iou
-from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.training.rehearsal import measure_agreement, read_rehearsal
 
 PICTURES, Y = squares(64)

@@ -13,8 +13,8 @@ from fleetfed_testing.small_graphs import compute
 from fleetfed.models import tflite_source
 from fleetfed.models.export.graph import Graph, encode, parse
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.ordinary.write_back import write_back
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.write_back import write_back
 from tests.models.importer.objects.test_families import X, Y, f1_of, trained
 
 STYLES = "export", "by anchor", "pytorch"

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.stored import read_weight
+from fleetfed.shared.model.ordinary.stored import read_weight
+from fleetfed.shared.model.ordinary.write_back import BATCH_NORM_EPSILON, BATCH_NORM_ROLES, KERNEL_ROLE, filter_gains
 from fleetfed.shared.model.table import read_weights, split_weights
-from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON, BATCH_NORM_ROLES, KERNEL_ROLE, filter_gains
 
 Floats = NDArray[np.float32]
 

@@ -17,9 +17,9 @@ from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.attachments import Blends, Span
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.ordinary.teacher import read_teacher
 from fleetfed.shared.model.runtime.interpreter import Model
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.model.teacher import read_teacher
 
 ORIGINAL = DIGITS_INT8.read_bytes()
 

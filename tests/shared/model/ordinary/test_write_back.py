@@ -16,9 +16,9 @@ from fleetfed.models.importer.origin import origin_layer_of
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, file_fields
+from fleetfed.shared.model.ordinary.stored import Grid, StoredTensor
+from fleetfed.shared.model.ordinary.write_back import _store_layer, write_back
 from fleetfed.shared.model.runtime.interpreter import Model
-from fleetfed.shared.model.stored import Grid, StoredTensor
-from fleetfed.shared.model.write_back import _store_layer, write_back
 
 ORIGINAL = DIGITS_INT8.read_bytes()
 

@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.ordinary.write_back import original_of
 from fleetfed.shared.model.runtime.installed import make_interpreter
 from fleetfed.shared.model.scoring.detections import decode
-from fleetfed.shared.model.write_back import original_of
 from fleetfed.shared.system.logs import warn_once
 
 _log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary.application import OrdinaryModel
 from fleetfed.shared.model.scoring.balanced import Tally, tally_batch, total_of
 from fleetfed.shared.model.scoring.counts import Counts, count_predictions
 from fleetfed.shared.model.scoring.detection_scores import count_boxes, f1_score

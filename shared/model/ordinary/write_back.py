@@ -24,7 +24,7 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.attachments import OriginLayer
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.flatbuffer import address_of
-from fleetfed.shared.model.stored import StoredTensor, read_weight
+from fleetfed.shared.model.ordinary.stored import StoredTensor, read_weight
 from fleetfed.shared.model.table import read_weights, split_weights
 
 KERNEL_ROLE: Final = "kernel"

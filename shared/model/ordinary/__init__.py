@@ -1,0 +1,1 @@
+"""Read, write and run an ordinary .tflite, which is the file that applications get."""
