@@ -11,7 +11,7 @@ import numpy as np
 
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.flower import FlowerTrainer, is_client_app, numpy_client
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.array_list import LABELS_METADATA_KEY, name_arrays, positions

@@ -102,7 +102,7 @@ def is_module(model: object) -> bool:
 def build(module: Any, source: DataSource, **options: Any) -> Run:
     """Return a module as a run, with the examples of a source. The options and errors are those of `from_torch`."""
     require_torch(purpose="a PyTorch module")
-    from fleetfed.models.builder.torch_module import build_from_module
+    from fleetfed.models.pytorch.module import build_from_module
 
     file, card = build_from_module(module, dataset.load(source.config, arrays=source.arrays), **options)
     return Run(model=file, card=card, module=module)

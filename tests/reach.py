@@ -72,8 +72,8 @@ _BUILDER: Final = (
 )
 _PYTORCH: Final = (
     *_MODEL_FILES,
-    "models/builder/tensors.py",
-    "models/builder/torch_module.py",
+    "models/pytorch/tensors.py",
+    "models/pytorch/module.py",
     "device/training/*",
     "sdk/flower.py",
     "sdk/pytorch.py",

@@ -28,7 +28,7 @@ from bench.support.fedavg import fedavg
 from bench.support.learning_tasks import TASKS, Task
 from fleetfed import simulate
 from fleetfed.device.training.trainer import Trained, TrainingTask
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.sdk.run import Run
 from fleetfed.shared.model.card import ModelCard
 

@@ -16,7 +16,7 @@ import numpy as np
 from fleetfed import Run, simulate
 from fleetfed.device.training.trainer import Trained
 from fleetfed.models import zoo
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.aggregate.quantize import Grid, quantize
 from fleetfed.shared.model.runtime.interpreter import Adam, Model
 from fleetfed.shared.system.memory import peak_mb

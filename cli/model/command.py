@@ -331,7 +331,7 @@ def _show_built(built: BuiltModel, model_file: Path, as_json: bool) -> None:
 
 def _build_weights(file: Path, build_options: dict[str, Any]) -> BuiltModel:
     from fleetfed.models.assembly.built import BuiltModel
-    from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
+    from fleetfed.models.pytorch.tensors import build_from_tensors, read_arrays
 
     if build_options.keys() - {"name", "classes", "class_names"}:
         raise click.UsageError(f"{file} has only weights. Describe it only with --name, --classes and class names")

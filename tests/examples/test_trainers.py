@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import Cus
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import TrainingTask
-from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
+from fleetfed.models.pytorch.tensors import build_from_tensors, read_arrays
 from fleetfed.sdk.data import datasets
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.table import read_weights, write_weights

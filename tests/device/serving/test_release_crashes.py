@@ -31,7 +31,7 @@ from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived, ModelSy
 from fleetfed.device.serving.applications import choose_release
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Manifest, Release
 

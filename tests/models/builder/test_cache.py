@@ -94,7 +94,7 @@ def test_saved_model_is_built_again_if_it_or_the_settings_of_keras_have_changed(
         ("shared/model/table.py", True),
         ("shared/wire/codec.py", True),
         ("shared/wire/messages.py", False),
-        ("models/builder/torch_module.py", False),
+        ("models/builder/standardize.py", False),
         ("models/assembly/blends.py", False),
         ("shared/model/mistakes.py", False),
     ],

@@ -17,7 +17,7 @@ from safetensors.numpy import load
 
 from fleetfed import Run
 from fleetfed.device.training.trainer import Evaluated, Trained, TrainingTask
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.sdk.comparison.baselines import ALONE_LABEL, CENTRAL_LABEL, FEDAVG_LABEL
 from fleetfed.sdk.comparison.compare import INITIAL_MODEL_LABEL, RUN_LABEL
 from fleetfed.shared.errors import ConfigError

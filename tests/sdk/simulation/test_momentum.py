@@ -12,7 +12,7 @@ from safetensors.numpy import load
 
 from fleetfed import Run
 from fleetfed.device.training.trainer import Trained, TrainingTask
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 
 GOAL = np.random.default_rng(1).normal(0, 0.1, (200, 100)).astype(np.float32)
 

@@ -16,7 +16,7 @@ from fleetfed_testing.training_jobs import Fixed
 from fleetfed import Run
 from fleetfed.cloud_coordinator.coordinator.training.step import StepError
 from fleetfed.device.training.trainer import Trained
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.sdk.simulation.server import recorded_rounds
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights

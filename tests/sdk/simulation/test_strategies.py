@@ -22,7 +22,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, Trainer, TrainingTask
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.aggregate import robust
 from fleetfed.shared.model.table import read_weights

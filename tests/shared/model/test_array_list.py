@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fleetfed
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.array_list import name_arrays, read_list
 

@@ -13,9 +13,9 @@ from fleetfed_testing.small_graphs import append, graph_of
 
 import fleetfed
 from fleetfed.models import zoo
-from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.models.export.graph import Operator
 from fleetfed.models.loader import load_model
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.model.arrival import with_arrival
 from fleetfed.shared.model.recipe import recipe_of
 

@@ -15,8 +15,8 @@ from fleetfed_testing.small_graphs import append, graph_of
 from fleetfed_testing.small_models import small_model, write_model
 
 from fleetfed.models import zoo
-from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.models.export.graph import Operator
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.messages import Command

@@ -53,7 +53,7 @@ from fleetfed.device.incoming.trust import DeviceTrust, TrustChange
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.model.step import MAX_COUNTED_VERSION_STEPS

@@ -11,9 +11,9 @@ from fleetfed.device.config import RunConfig
 from fleetfed.models import zoo
 from fleetfed.models.assembly import blends
 from fleetfed.models.assembly.built import BuiltModel
-from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.models.export.graph import Operator
 from fleetfed.models.export.inference import inference_card, make_inference_file
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.attachments import Blends, Span
 from fleetfed.shared.model.card import ModelCard

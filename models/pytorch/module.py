@@ -14,7 +14,7 @@ from torch import nn
 
 from fleetfed.models.assembly.blends import with_blends
 from fleetfed.models.assembly.built import BuiltModel, InputRange, describe_input
-from fleetfed.models.builder.tensors import build_from_tensors
+from fleetfed.models.pytorch.tensors import build_from_tensors
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.fitting.tokens import IGNORED_LABEL, MASK_INPUT_NAME, repeats_tokens, token_input
 from fleetfed.shared.errors import ConfigError

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.training.operator_versions import read_model
-from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
+from fleetfed.models.pytorch.tensors import build_from_tensors, read_arrays
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task, TensorKind
 from fleetfed.shared.model.tensors import flat_weights, read_tensors

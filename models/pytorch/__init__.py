@@ -1,0 +1,1 @@
+"""Build a model file without a graph, from a PyTorch module or from named tensors."""
