@@ -31,7 +31,7 @@ import numpy as np
 from bench.support.fedavg import Examples
 from bench.support.heartbeats import Heartbeats, Scores, untrained_model
 from fleetfed import Run, simulate
-from fleetfed.cloud_coordinator.coordinator.privacy import planner
+from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
 
 ROUNDS: Final = 30
@@ -57,7 +57,7 @@ def privacy_settings(epsilon: float, *, devices: int, simulated: int, parameters
     settings = {"epsilon": epsilon, "participations": ROUNDS, "clip": CLIP}
     if simulated == devices:
         return settings
-    real = planner.privacy_of(CoordinatorNoise(epsilon=epsilon, participations=ROUNDS, clip=CLIP), parameters)
+    real = privacy_of(CoordinatorNoise(epsilon=epsilon, participations=ROUNDS, clip=CLIP), parameters)
     return settings | {"noise_multiplier": real.noise_multiplier * simulated / devices, "epsilon": 1000}
 
 
