@@ -42,7 +42,7 @@ def photograph(directory: Path, *numbers: int) -> None:
 
 
 def test_only_new_files_are_decoded_and_the_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, stretch, cache = list[object](), pictures._stretch_upright, tmp_path / "cache"
+    calls, stretch, cache = list[object](), pictures._fit_upright, tmp_path / "cache"
     config = DataConfig(path=tmp_path / "photos", cache=cache, max_examples=4)
 
     def counted(image: Any, *arguments: Any, **options: Any) -> Any:
@@ -55,7 +55,7 @@ def test_only_new_files_are_decoded_and_the_cache_is_bounded(tmp_path: Path, mon
         load(replace(config, allow_missing=True))
         return load(config, card()).x[:, 0, 0, 0].tolist(), len(calls)
 
-    monkeypatch.setattr(pictures, "_stretch_upright", counted)
+    monkeypatch.setattr(pictures, "_fit_upright", counted)
     photograph(tmp_path, 1, 2)
     assert read() == ([1, 2], 4)
     written = {path: path.stat().st_mtime_ns for path in cache.iterdir()}
