@@ -78,7 +78,7 @@ class Directory:
 
     def view(self, place: Path) -> list[views.View]:
         """Return what the page shows of an input."""
-        return [views.of_preview(views.preview_of_file(place)) | {"name": place.name}]
+        return [views.of_file(place)]
 
     def add(self, path: Path) -> Path:
         """Check a new file in the inbox, and return its place."""

@@ -59,7 +59,7 @@ class Store:
     def view(self, place: Place) -> list[views.View]:
         """Return what the page shows of an input."""
         if isinstance(place, Path):
-            return [views.of_preview(views.preview_of_file(place)) | {"name": place.name}]
+            return [views.of_file(place)]
         with self._sampler.transaction() as connection:
             row = connection.execute(
                 "SELECT arrays, preview FROM offers WHERE key = ?1 UNION ALL SELECT arrays, preview FROM examples "

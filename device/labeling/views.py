@@ -45,6 +45,11 @@ def preview_of_file(path: Path) -> Example:
         raise ConfigError(f"{path} cannot be played: {error}") from error
 
 
+def of_file(path: Path) -> View:
+    """Return the view of a picture or a recording, with its name. Raise as `preview_of_file`."""
+    return of_preview(preview_of_file(path)) | {"name": path.name}
+
+
 def of_preview(preview: Example) -> View:
     """Return the view of a result of `previews.to_arrays`."""
     if "picture" in preview:

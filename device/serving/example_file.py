@@ -73,8 +73,8 @@ def opened(
         raise StorageError(f"{file}: the examples cannot be written: {error}. {remedy}") from error
 
 
-def is_passing(error: StorageError) -> bool:
-    """Return whether an error of `opened` may end by itself: the store is locked, or the disk is full."""
+def is_transient(error: StorageError) -> bool:
+    """Return whether an error of `opened` is transient: the store is locked, or the disk is full."""
     cause = error.__cause__
     is_full = isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT)
     return is_full or getattr(cause, "sqlite_errorname", "").startswith(("SQLITE_BUSY", "SQLITE_FULL", "SQLITE_IOERR"))

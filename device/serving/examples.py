@@ -95,7 +95,7 @@ class Examples:
                 classes = connection.execute("SELECT DISTINCT class FROM examples").fetchall()
                 example_file.enforce_limits(connection, {label for (label,) in classes})
         except StorageError as error:
-            if not example_file.is_passing(error):
+            if not example_file.is_transient(error):
                 raise
             # The application must start anyway. The next transaction saves the limits.
             self._sampler.start_writing()

@@ -23,8 +23,9 @@ from fleetfed.device.serving.example_file import Example
 from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.data.formats.retention import DatedRows
 
-_PERIODS: Final = 5
-_MAX_STORED_SAMPLES: Final = _PERIODS + 2
+_PERIODS_PER_LIFETIME: Final = 5
+"""More periods make the sample fairer after a burst, but store and write more inputs."""
+_MAX_STORED_SAMPLES: Final = _PERIODS_PER_LIFETIME + 2
 """The unexpired inputs reach into one more period, and the requested ones are a sample of their own."""
 _DATED_OFFERS: Final = DatedRows(table="offers", time="time", correction="time", clock="offers_clock")
 
@@ -67,7 +68,7 @@ class Limits:
 
     def period(self, time: float) -> int:
         """Return the number of the period at a Unix time."""
-        return int(time * _PERIODS // self.seconds)
+        return int(time * _PERIODS_PER_LIFETIME // self.seconds)
 
     def lowest(self, offers: Iterable[Offer]) -> list[Offer]:
         """Return the offers of the lowest ranks that fit into one sample."""
@@ -82,7 +83,7 @@ class Limits:
 
         def age(offer: Offer) -> int:
             # A wrong clock must not add periods.
-            return min(max(current - self.period(offer.time), 0), _PERIODS)
+            return min(max(current - self.period(offer.time), 0), _PERIODS_PER_LIFETIME)
 
         sample: list[Offer] = []
         for _, period in itertools.groupby(sorted((each for each in offers if each.rank >= 0), key=age), age):

@@ -50,7 +50,7 @@ class Additions:
         """Return the examples of the devices that share a source, given their ``earlier`` ones.
 
         A fifth of the new inputs goes to the validation set, unless they were cut from a log or a recording. An
-        export with splits decides by itself.
+        export with splits keeps its own.
         """
         inputs, targets = _fingerprints(current)
         candidates = [*enumerate(map(_rows_by_key, earlier)), (_VALIDATION, self._unclaimed)]
