@@ -21,7 +21,7 @@ from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.fitting import box_rows
-from fleetfed.shared.data.fitting.offered import from_raw
+from fleetfed.shared.data.fitting.inputs import from_raw
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.data.splitting import places
 from fleetfed.shared.data.splitting.holdout import HELD_OUT, TRAINING

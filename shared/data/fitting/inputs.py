@@ -117,10 +117,24 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
     return FittedInput(x, factor, notes or note_raw_units(sample, expected))
 
 
-def _fit_pictures(x: Array, expected: Input, pixels: Pixels, where: str) -> FittedInput:
+def from_raw(x: Array, expected: Input, where: str) -> Array:
+    """Return examples of the input's shape as float32, scaled as by `fit` but unchecked. Raise `DataError`."""
+    if x.dtype != np.uint8 or expected.dtype == INT32:
+        return x.astype(np.float32)
+    if (pixels := expected.pixel_rule) is None:
+        return x.astype(np.float32) * np.float32(_default_scale(x, expected))
+    _require_range(pixels, expected, where)
+    return pixels.apply(x, expected.shape)
+
+
+def _require_range(pixels: Pixels, expected: Input, where: str) -> None:
     if not pixels.is_known:
         problem = f"{where}: the model is trained, but does not specify the range of its pixels"
         raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
+
+
+def _fit_pictures(x: Array, expected: Input, pixels: Pixels, where: str) -> FittedInput:
+    _require_range(pixels, expected, where)
     black, white = pixels.range
     # `_check_bytes` suggests a scale factor as the remedy, which works only for a range that begins at 0.
     if expected.range and black == 0 and pixels != BYTE_PIXEL_RANGE:

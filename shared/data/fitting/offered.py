@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from fleetfed.shared.data.fitting import inputs
+from fleetfed.shared.data.fitting.inputs import from_raw
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, Scaling
-from fleetfed.shared.model.pixels import ask_for_range
-from fleetfed.shared.model.table import INT32
 
 
 def real_values(x: Array, expected: Input, where: str) -> Array:
@@ -32,15 +30,3 @@ def real_values(x: Array, expected: Input, where: str) -> Array:
             "model again from the file that the application runs, or offer the values before they are quantized",
         )
     return from_raw(x, expected, where)
-
-
-def from_raw(x: Array, expected: Input, where: str) -> Array:
-    """Return examples of the input's shape as float32, and scale bytes as `inputs.fit` does. Raise `DataError`."""
-    if x.dtype != np.uint8 or expected.dtype == INT32:
-        return x.astype(np.float32)
-    if (pixels := expected.pixel_rule) is None:
-        return x.astype(np.float32) / (1 if inputs.takes_raw_bytes(expected.range, expected.scaling) else 255)
-    if not pixels.is_known:
-        problem = f"{where}: the model is trained, but does not specify the range of its pixels"
-        raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
-    return pixels.apply(x, expected.shape)

@@ -13,7 +13,8 @@ import numpy as np
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.examples import Examples
 from fleetfed.shared.data.fitting.box_stored import with_class_numbers
-from fleetfed.shared.data.fitting.offered import from_raw, real_values
+from fleetfed.shared.data.fitting.inputs import from_raw
+from fleetfed.shared.data.fitting.offered import real_values
 from fleetfed.shared.data.fitting.targets import Targets
 from fleetfed.shared.data.formats import example_store
 from fleetfed.shared.data.formats.named_arrays import usable_batches
