@@ -96,10 +96,10 @@ def parse_number(cell: str, decimal: str) -> float:
 
 
 def to_float(text: str) -> float:
-    """Like `float`, which would also read ``20260314_170000`` or the label ``1_2`` as one number."""
+    """Like `float`, which would read ``20260314_170000`` as one number, and reject a typographic minus."""
     if "_" in text:
         raise ValueError(f"{text[:40]!r} is not a number")
-    return float(text)
+    return float(text.replace("\N{MINUS SIGN}", "-"))
 
 
 def parse_plain(cells: Sequence[Any], decimal: str) -> list[float] | None:

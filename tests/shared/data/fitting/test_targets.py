@@ -121,3 +121,8 @@ def test_labels_of_new_classes_are_counted_with_several_outputs() -> None:
     with pytest.raises(DataError, match="'fish' is not one of"):
         targets.fit(labels, 3, "pets")
     assert targets.unknown_class_count == 2
+
+
+def test_number_with_a_typographic_minus_is_no_class_name(tmp_path: Path) -> None:
+    (tmp_path / "d.csv").write_text("a,label\n1,0.25\n2,\N{MINUS SIGN}0.5\n", encoding="utf-8")
+    assert load(DataConfig(path=tmp_path / "d.csv"), None).y.tolist() == [0.25, -0.5]
