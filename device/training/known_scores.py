@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary.ordinary_scores import OrdinaryScores
+from fleetfed.shared.model.ordinary.scores import OrdinaryScores
 
 _MAX_FILES: Final = 4
 """The original, the release, the candidate, and the candidate before it."""

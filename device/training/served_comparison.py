@@ -20,7 +20,7 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.ordinary.application import OrdinaryModel
-from fleetfed.shared.model.ordinary.ordinary_scores import OrdinaryScores, score_ordinary
+from fleetfed.shared.model.ordinary.scores import OrdinaryScores, score_ordinary
 from fleetfed.shared.model.ordinary.write_back import original_of
 from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
