@@ -9,7 +9,7 @@ release gate protects it. Each figure is a change of accuracy in points.
 - rare: each device has 50 labels. One class has two of these 250, and is scored alone.
 - same: each device has 5 labels in the old condition, so there is nothing to learn.
 
-``one epoch`` is the same file without pacing, as version 0.5.0 built it. ``central`` is Adam on the pooled training
+``one epoch`` is the same file without pacing. ``central`` is Adam on the pooled training
 examples, without rehearsal, at the best of three rates on the test examples.
 
 DATA has ``mnist.npz``, ``projects/`` and ``own-files/``. ``--make`` trains four of the originals into FILES, and needs

@@ -5,7 +5,7 @@ default settings, so they rehearse blends. A plain runtime scores each file on p
 
 - released: the file that applications have after `fleetfed quickstart`.
 - no gate: the last version of `fleetfed.simulate` with as many rounds.
-- no blends: the same with a card that has none, as that of a file from 0.4.0.
+- no blends: the same with a card that has none.
 
 It also compares the CPU time of one device's training with and without blends.
 
