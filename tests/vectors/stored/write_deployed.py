@@ -17,7 +17,7 @@ def write(directory, *, rehearse):
     with Processes(directory) as example:
         example.python(str(EXAMPLE / "make_data.py"), "20")
         example.run(f"model build digits_int8.tflite --examples samples {'--rehearse' * rehearse} --out built")
-        example.run("quickstart built/digits_int8.tflite cameras --rounds 4 --epochs 8")
+        example.run(f"quickstart built/digits_int8.tflite cameras --rounds 4 {'--epochs 8' * rehearse}")
     shutil.rmtree(directory / "samples")
     assert read_json(directory / "fleet/camera-1/state/release/model.json")["version"] > 1
     return {}

@@ -4,7 +4,8 @@
 - ``canary``: version 3 of that classifier is on trial on one device, and the others have version 2.
 - ``detector``: all devices have version 3 of a small YOLOv5.
 
-The stores have limits, class names or boxes, and gaps from deleted examples.
+The stores have limits, class names or boxes, and gaps from deleted examples. That of the canary also has a sample of
+offered inputs, of which one is labeled.
 """
 
 from __future__ import annotations
@@ -46,6 +47,15 @@ def _fill_with_pictures(directory, number):
     Examples(directory, keep=20).extend(x, boxes=boxes)
 
 
+def _offer_digits(directory):
+    x, y = digits(500, 504)
+    store = Examples(directory, sample_days=LIMITS["keep_days"])
+    labeled, *waiting = (store.offer(each.astype("float32"), preview=each[..., 0]) for each in x)
+    # This also waits until the earlier offers are written.
+    assert store.label(labeled, CLASSES[y[0]])
+    return {"labeled": labeled, "waiting": waiting}
+
+
 def _build(directory, *, is_detector):
     file = object_detectors.original("yolov5") if is_detector else DIGITS_INT8.read_bytes()
     (directory / "model.tflite").write_bytes(file)
@@ -77,6 +87,7 @@ async def _lay_out(directory, *, is_detector):
 
 def write(directory, *, story):
     asyncio.run(_lay_out(directory, is_detector=story == "detector"))
+    offers = _offer_digits(directory / CANARY / "examples") if story == "canary" else None
     with Processes(directory) as fleet:
         fleet.start_local()
         fleet.ask("release hold")
@@ -92,4 +103,4 @@ def write(directory, *, story):
         expected = {"rolled_back": [2] * 5, "canary": [3, 2, 2, 2, 2], "detector": [3] * 5}[story]
         fleet.wait(f"the versions {expected}", lambda: released_versions(directory) == expected)
         releases = fleet.ask("release list")["releases"]
-    return {"versions": expected, "releases": [[row["version"], row["state"]] for row in releases]}
+    return {"versions": expected, "releases": [[row["version"], row["state"]] for row in releases], "offers": offers}
