@@ -123,12 +123,13 @@ def test_private_fleet_ends_its_open_round_and_continues_its_ledgers(directory, 
 def test_quickstart_resumes_readmes_fleet_with_momentum_only_if_it_rehearses(fixture, directory, environment):
     model = "fleet/camera-1/state/release/model.tflite"
     stored = (directory / model).read_bytes()
+    last = read_json(directory / "fleet/coordinator/state/status.json")["round"] + 2
     with Processes(directory, environment) as example, Processes(directory / "fleet", environment) as fleet:
         fleet.start("quickstart", "cli quickstart --dir . --rounds 2 --keep")
-        history = fleet.finished_rounds(6)
+        history = fleet.finished_rounds(last)
         optimizer = "fedavg" if fixture.endswith("unrehearsed") else "nesterov"
-        assert summary([history[5], history[6]]) == [(5, optimizer)] * 2
-        fleet.release(history[6]["version"], [f"camera-{n + 1}/state" for n in range(5)])
+        assert summary([history[last - 1], history[last]]) == [(5, optimizer)] * 2
+        fleet.release(history[last]["version"], [f"camera-{n + 1}/state" for n in range(5)])
         original, trained = (int(example.python("app.py", each, "test").split()[0]) for each in (MODEL, model))
     assert (directory / model).read_bytes() != stored
     # Blends slow learning, and only this fixture rehearses them.

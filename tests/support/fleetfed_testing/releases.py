@@ -14,7 +14,7 @@ RELEASED_COMMITS = ("9b17bace", "27eb084d", "2f5a3c3a")
 PREVIOUS_RELEASE = RELEASED_COMMITS[-1]
 UNSUPPORTED_RELEASE = RELEASED_COMMITS[-2]
 """Its members join no round, but still get releases and renewals."""
-FIXTURE_COMMITS = ("9b17bace", "27eb084d", "ab995fc5", "2f5a3c3a")
+FIXTURE_COMMITS = ("9b17bace", "27eb084d", "ab995fc5", "2f5a3c3a", "39a71237")
 """The commits with fixtures in ``tests/vectors/releases``, oldest first."""
 _PACKAGES = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
 

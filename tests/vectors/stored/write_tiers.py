@@ -111,11 +111,12 @@ def _run(directory, url):
         fleet.freeze("d-02", "d-04")
         fleet.ask("round start --rounds 1")
         fleet.wait("north's sum", lambda: _has_child_sum(directory / "g-area-1" / "state" / "journal.db"))
+        open_round = fleet.ask("round status")["round"]
         fleet.stop("coordinator", "g-area-1", "g-south", "g-north")
     _add_traces_of_faults(directory, url)
     (directory / "backup.tar").unlink()
     fleet.run(f"coordinator backup backup.tar {_SETTINGS}")
-    return {"open_round": last["round"] + 1}
+    return {"open_round": open_round}
 
 
 def write(directory, *, postgresql):
