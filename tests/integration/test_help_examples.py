@@ -49,6 +49,7 @@ CIRCUMSTANCES = re.compile(
             "3b6a…|neither a file nor an invitation",
             r"host='localhost', port=5000",
             "access the right TPM|tpm2-tools",
+            "Pass --model with the device's release directory|Pass the directory of the application's Examples",
             # The state of this fleet.
             "fewer updates than minimum_cohort|masks need \\d+ available devices|no metrics for site 'north'",
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
