@@ -1,10 +1,10 @@
 """The size of masked updates and patches, and what they cost in accuracy.
 
 These tasks train TFLite models on real data. The control is the float32 FedAvg of `Run.compare`, which has no clips or
-weight cap. All arms start from the same model, select the same devices, see the same batches and have ``cooldown=0``.
-The arm `nesterov` has the default server optimizer. The others use plain FedAvg, so they differ from the control only
-in compression. Sizes are those of the largest round and exclude headers and signatures. The score is the mean over the
-last rounds.
+weight cap. All arms start from the same model. The arm `default` sets only the task's own optimizer and share of
+devices. The others use plain FedAvg without a holdout or a cooldown, so they differ from the control only in
+compression. Sizes are those of the largest round and exclude headers and signatures. The score is the mean over the
+last rounds, which are a second run.
 
     python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 12 minutes per arm and seed on one core
     python -m bench.learning.wire_accuracy wearables --data hmp.npz
@@ -33,6 +33,7 @@ from fleetfed.sdk.simulation.papers.datasets import FleetExamples, hmp, mnist
 from fleetfed.sdk.simulation.papers.tables import WEARABLES
 
 ADAM: Final = {"optimizer": "adam", "learning_rate": 0.001}
+AS_CONTROL: Final = {"server": "fedavg", "holdout": 0, "cooldown": 0}
 
 
 @dataclass(frozen=True)
@@ -101,7 +102,7 @@ def _changed(data: FleetExamples, change: Callable[[Any, Any], tuple[Any, Any]])
 
 def train(task: Task, seed: int, arm: dict[str, Any]) -> tuple[Run, Run]:
     """Return the run before the scored rounds, and after them."""
-    settings = {"holdout": 0, "cooldown": 0, "seed": seed, "workers": 1, "progress": False, **task.settings, **arm}
+    settings = {"seed": seed, "workers": 1, "progress": False, **task.settings, **arm}
     first = simulate(task.model, task.data.devices, task.rounds - task.scored, **settings)
     return first, simulate(first, task.data.devices, task.scored, validation=task.data.test, **settings | task.later)
 
@@ -138,12 +139,12 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=Path("mnist.npz"), help="mnist.npz or hmp.npz")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--budgets", type=int, nargs="+", default=[], help="further values of update_bytes")
-    parser.add_argument("--default-only", action="store_true", help="run only the arm with the default optimizer")
+    parser.add_argument("--default-only", action="store_true", help="run only the arm with default settings")
     options = parser.parse_args()
-    arms: dict[str, dict[str, Any]] = {"nesterov": {}}
+    arms: dict[str, dict[str, Any]] = {"default": {}}
     if not options.default_only:
-        arms["fedavg"] = {"server": "fedavg"}
-        arms |= {f"{budget} bytes": {"server": "fedavg", "update_bytes": budget} for budget in options.budgets}
+        arms["fedavg"] = AS_CONTROL
+        arms |= {f"{budget} bytes": AS_CONTROL | {"update_bytes": budget} for budget in options.budgets}
     print(f"{'':<14}{'seed':>5}{'update kB':>11}{'patch kB':>11}{'score':>9}")
     found: defaultdict[str, list[tuple[float, ...]]] = defaultdict(list)
 
