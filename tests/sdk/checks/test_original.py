@@ -220,7 +220,7 @@ def test_quickstart_and_its_report_end_with_the_original_also_after_resuming(tmp
     versions = []
     for words in ([str(DIGITS_INT8), "data", "--no-pooling", "--epochs=4"], []):
         assert app.run(["quickstart", *words, "--rounds=2"]) == 0
-        verdict, title, line, _, last = capfd.readouterr().out.split("\n\n")[1].splitlines()[:5]
+        verdict, title, line, _, last = capfd.readouterr().out.split("\n\n")[-2].splitlines()[:5]
         report = json.loads((tmp_path / "fleet/report.json").read_text())
         pair = report["original"]["scores"][0]
         assert re.search(rf"version {report['release']['version']}, which is released.*held-out examples of 2", title)
