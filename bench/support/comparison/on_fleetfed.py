@@ -61,17 +61,13 @@ def _settings(job: Job, tree: topology.Topology) -> Settings:
     return Settings(
         model=job.model_file,
         validation=None,
-        data={place.id: {"path": str(job.data_file(i)), "holdout": 0.0} for i, place in enumerate(tree.devices)},
+        data={place.id: {"path": str(job.data_file(i))} for i, place in enumerate(tree.devices)},
         rounds={
             "rounds": job.rounds,
             "optimizer": "sgd",
             "learning_rate": LEARNING_RATE,
             "momentum": MOMENTUM,
-            # As in Flower, a round waits for the full epoch of every device, and there is no cooldown.
             "start_when": job.devices,
-            "quorum_fraction": 1.0,
-            "time_budget_factor": 0.0,
-            "cooldown": 0.0,
         },
     )
 
