@@ -197,3 +197,16 @@ def test_the_topic_reference_lists_each_topic_once_with_its_retain_flag() -> Non
 def test_generated_documentation_is_up_to_date() -> None:
     done = subprocess.run([sys.executable, ROOT / "docs" / "generate.py", "--check"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_readme_repeats_only_figures_that_their_benchmark_has() -> None:
+    number = r"\d+(?:[.,]\d+)?"
+    sections = re.split(r"^#+ (.*)$", (ROOT / "docs" / "benchmarks.md").read_text(), flags=re.MULTILINE)
+    figures = {
+        title.lower().replace(" ", "-"): set(re.findall(number, text))
+        for title, text in zip(sections[1::2], sections[2::2], strict=True)
+    }
+    readme = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
+    for claim in re.split(r"\n- |\n\n(?!\|)", readme.strip()):
+        (anchor,) = re.findall(r"benchmarks\.md#([\w-]+)", claim)
+        assert set(re.findall(number, claim)) <= figures[anchor], claim
