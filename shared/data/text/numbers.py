@@ -96,7 +96,7 @@ def parse_number(cell: str, decimal: str) -> float:
 
 
 def to_float(text: str) -> float:
-    """Like `float`, which would read ``20260314_170000`` as one number, and reject a typographic minus."""
+    """Like `float`, but accept a typographic minus, and reject underscores, as in ``20260314_170000``."""
     if "_" in text:
         raise ValueError(f"{text[:40]!r} is not a number")
     return float(text.replace("\N{MINUS SIGN}", "-"))
