@@ -34,8 +34,8 @@ _GROUPED_DIGITS_PATTERNS: Final = {
 _OTHER_MARK: Final = {".": ",", ",": "."}
 _EITHER_MARK: Final = "?"
 _HUNDREDS_PATTERN: Final = re.compile(r"^ *[+-]?[1-9]\d\d(?![\d.,])", re.MULTILINE)
-_GARBLED_NUMBER_PATTERN: Final = re.compile(rf"\d{UNDECODABLE}\d{{3}}(?!\d)|\d ?{UNDECODABLE}+[A-Za-z]")
-"""Matches a no-break space or a unit in another encoding, unlike most bytes that are only corrupt."""
+_GARBLED_SPACE_PATTERN: Final = re.compile(rf"\d{UNDECODABLE}\d{{3}}(?!\d)")
+"""Matches a no-break space between thousands in another encoding, unlike most bytes that are only corrupt."""
 _MAX_MARKS_PER_STRAY_MARK: Final = 10
 _JSON_STRING: Final = r'"(?:\\.|[^"\\])*+"?'
 _BRACKET_STEPS: Final = bytes.maketrans(b"[{]}", b"\1\1\xff\xff"), bytes(set(range(256)) - set(b"[{]}"))
@@ -71,7 +71,9 @@ def parse_quantity(cell: str, decimal: str) -> tuple[float, str]:
     if (state := _SWITCH_STATE_VALUES.get(name_key(cell))) is not None:
         return state, ""
     if UNDECODABLE in cell:
-        raise (DoubtError if _GARBLED_NUMBER_PATTERN.search(cell) else ValueError)(explain_undecodable(cell))
+        # After a number, such a byte may be a part of the unit, or a no-break space.
+        digits, _ = _split(cell.partition(UNDECODABLE)[0])
+        raise (DoubtError if digits else ValueError)(explain_undecodable(cell))
     digits, unit = _split(cell)
     mark = _decimal_mark(digits)
     if mark == _EITHER_MARK and not decimal:
@@ -89,6 +91,8 @@ def parse_quantity(cell: str, decimal: str) -> tuple[float, str]:
 
 def parse_number(cell: str, decimal: str) -> float:
     """Like `parse_quantity`, for a cell that must not have a unit."""
+    if UNDECODABLE in cell and not _GARBLED_SPACE_PATTERN.search(cell):
+        raise ValueError(explain_undecodable(cell))
     value, unit = parse_quantity(cell, decimal)
     if unit:
         raise ValueError(f"{cell[:40]!r} is not a number")

@@ -43,6 +43,13 @@ def test_gaps_and_units() -> None:
         parse_quantity("1\ufffd019", ",")
 
 
+@pytest.mark.parametrize(("cell", "stops"), [("1\ufffd019", True), ("12\ufffd", False), ("1\ufffd5", False)])
+def test_undecodable_cell_stops_a_table_only_if_it_may_group_thousands(cell, stops) -> None:
+    with pytest.raises(ValueError, match="`encoding`") as raised:
+        parse_number(cell, ".")
+    assert isinstance(raised.value, DoubtError) == stops
+
+
 @pytest.mark.parametrize(
     ("column", "other", "mark"),
     [

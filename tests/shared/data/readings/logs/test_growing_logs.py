@@ -152,6 +152,19 @@ def test_undecodable_heading_stops_nothing_unless_it_equals_another(config, capl
         read(config)
 
 
+@pytest.mark.parametrize("cell", ["20.5 °C", "20.5 m³/h", "20.5 m²", "180°", "3 µg", "0\u00a0019,5"])
+def test_undecodable_readings_stop_with_the_setting(config, cell) -> None:
+    config.path.write_text(HEADER + lines(0, 10, cell), encoding="latin-1")
+    with pytest.raises(DataError, match="`encoding`"):
+        read(config)
+    assert len(read(replace(config, encoding="latin-1"))[0]["flow"]) == 10
+
+
+def test_one_corrupt_reading_costs_only_itself(config) -> None:
+    config.path.write_text(HEADER + lines(0, 10) + f"{START + 10};2\xff;2;\n", encoding="latin-1")
+    assert len(read(config)[0]["flow"]) == 10
+
+
 def test_undecodable_label_is_a_fault_or_an_error_but_never_dropped(config) -> None:
     config.path.write_text(HEADER + f"{START};1;2;normal.\n{START + 1};1;2;Störung\n", encoding="latin-1")
     assert [stretch.is_normal for stretch in read(config)[1][0]] == [True, False]
