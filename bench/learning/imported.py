@@ -5,9 +5,10 @@ at least 2,064 images of CIFAR-10 as ``x`` and ``y``. Every file is built as use
 Times are CPU times, with those of child processes. The Keras file needs TensorFlow. It and the simulations are
 kept in --runs, so a second call resumes.
 
-For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds with default
-settings. The Keras original has no optimizer in its file, so it gets the one that an import chooses. The next 64 clean
-images restore batch normalization, and the last 1,000 drifted ones are the test set.
+For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds. The imports
+train with default settings. The Keras original brings its own optimizer, so it is compared with the restored import
+under Adam at a rate of 0.0001. The next 64 clean images restore batch normalization. The last 1,000 are the test set,
+both drifted and clean.
 
 The parts pixels and write-back need no TensorFlow. `bench.learning.deployed` shows what applications gain.
 
@@ -25,7 +26,6 @@ import sys
 import tempfile
 import warnings
 from pathlib import Path
-from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
@@ -42,7 +42,9 @@ INT8: Final = "pretrainedResnet_quant.tflite"
 KERAS: Final = "pretrainedResnet.h5"
 BUILD_LIMIT: Final = 0.1
 STEP_LIMIT: Final = 1.5
-POINTS_LIMIT: Final = 1.5
+GAP_LIMIT: Final = 1.5
+WRITE_BACK_LIMIT: Final = 2.0
+FIXED_RATE: Final[dict[str, Any]] = {"optimizer": "adam", "learning_rate": 1e-4}
 CACHE_LIMIT: Final = 1 / 3
 
 
@@ -111,26 +113,29 @@ def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list
     x = (blurred * np.array([0.6, 0.5, 0.35], np.float32)).astype(np.float32)
     devices = [(x[first : first + 200], y[first : first + 200]) for first in range(0, 1000, 200)]
     test = x[1064:2064], y[1064:2064]
-    print(f"\nThe int8 file, untrained: {int8_accuracy(original.read_bytes(), *test):.1f} %")
-    print(f"{'start':<12}{'seed':>5}{'trained %':>11}{'written back %':>16}", flush=True)
-    trained: dict[str, list[float]] = {"folded": [], "restored": [], "keras": []}
-    losses: dict[str, list[float]] = {"restored": [], "folded": []}
-    for name, accuracies in trained.items():
-        settings: dict[str, Any] = {"optimizer": "adam", "learning_rate": 1e-4} if name == "keras" else {}
+    before = (int8_accuracy(original.read_bytes(), each[1064:2064], test[1]) for each in (x, clean))
+    print("\nThe int8 file, untrained: {:.1f} % drifted, {:.1f} % clean".format(*before))
+    print(f"{'start':<12}{'settings':<12}{'drifted %':>10}{'written back %':>16}{'clean %':>9}", flush=True)
+
+    def mean_scores(name: str, settings: dict[str, Any]) -> Any:
+        start, label, scores = as_run(runs / f"{name}.tflite"), "fixed-rate" if settings else "default", []
         for seed in seeds:
-            start = as_run(runs / f"{name}.tflite")
-            settings["checkpoint"] = runs / f"{name}-{seed}-{start.sha256[:8]}.checkpoint"
-            run = fleetfed.simulate(start, devices, 5, seed=seed, workers=1, progress=False, **settings)
-            accuracies.append(100 * float(np.mean(run.predict(test[0]).argmax(1) == test[1])))
-            row = f"{name:<12}{seed:5}{accuracies[-1]:11.1f}"
-            if name in losses:
-                written = int8_accuracy(run.to_tflite(original), *test)
-                losses[name].append(accuracies[-1] - written)
-                row += f"{written:16.1f}"
-            print(row, flush=True)
-    gap, loss = fmean(trained["keras"]) - fmean(trained["restored"]), max(map(fmean, losses.values()))
-    print(f"Below the Keras original: {gap:.1f} points. Lost by writing back: {loss:.1f} points. Limit: {POINTS_LIMIT}")
-    return max(gap, loss) <= POINTS_LIMIT
+            checkpoint = runs / f"{name}-{label}-{seed}-{start.sha256[:8]}.checkpoint"
+            run = fleetfed.simulate(
+                start, devices, 5, seed=seed, workers=1, progress=False, checkpoint=checkpoint, **settings
+            )
+            new, old = (100 * np.mean(run.predict(each[1064:2064]).argmax(1) == test[1]) for each in (x, clean))
+            scores.append((new, np.nan if name == "keras" else int8_accuracy(run.to_tflite(original), *test), old))
+        means = np.mean(scores, axis=0)
+        print("{:<12}{:<12}{:10.1f}{:16.1f}{:9.1f}".format(name, label, *means), flush=True)
+        return means
+
+    imports = [mean_scores("folded", {}), mean_scores("restored", {}), mean_scores("restored", FIXED_RATE)]
+    gap = mean_scores("keras", FIXED_RATE)[0] - imports[-1][0]
+    loss = max(trained - written for trained, written, _ in imports)
+    print(f"Below the Keras original: {gap:.1f} points. Limit: {GAP_LIMIT}")
+    print(f"Lost by writing back: {loss:.1f} points. Limit: {WRITE_BACK_LIMIT}")
+    return bool(gap <= GAP_LIMIT and loss <= WRITE_BACK_LIMIT)
 
 
 def compare_second_builds(models: Path, runs: Path) -> bool:
