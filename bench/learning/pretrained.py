@@ -1,11 +1,12 @@
-"""Fine-tune two pretrained networks with default settings, beside a float32 FedAvg in plain PyTorch.
+"""Fine-tune two pretrained networks, beside a float32 FedAvg in plain PyTorch.
 
 - `lora`: distilgpt2 with LoRA learns Python's reference manual in sequences of 16 tokens. The score is the test loss.
 - `head`: ResNet-18 with a new head learns MNIST. The score is the test accuracy in percent.
 
 Five devices hold equally many examples. The control uses `torch.optim` and Hugging Face's own loss, and no FleetFed
 code. Both sides shuffle differently, so the control runs with two seeds. Bytes are per device, without headers.
-The control is plain FedAvg, so FleetFed sets ``server="fedavg"`` and ``cooldown=0``.
+The control is plain FedAvg, so FleetFed sets ``server="fedavg"`` and ``cooldown=0``. For LoRA, it also chooses SGD, as
+the guide does. All else is default.
 
     .venv-torch/bin/python -m bench.learning.pretrained mnist.npz
 """
@@ -100,7 +101,8 @@ def compare(name: str, model: Any, data: Any, *, examples: int, batch: int, roun
     loaders = [DataLoader(part, batch, shuffle=True) for part in parts]
     test = Subset(data, range(DEVICES * examples, 2 * DEVICES * examples))
     first, exact = score(model, test), [score(control(model, loaders, rounds, seed), test) for seed in (1, 2)]
-    run = fleetfed.simulate(model, loaders, rounds, holdout=0, server="fedavg", cooldown=0, progress=False)
+    settings: dict[str, Any] = {"optimizer": "sgd"} if name == "lora" else {}
+    run = fleetfed.simulate(model, loaders, rounds, holdout=0, server="fedavg", cooldown=0, progress=False, **settings)
     ours = score(run.to_torch(model), test)
     base = sum(each.nbytes for each in model.parameters() if not each.requires_grad)
     up, down = (fmean(row[key] for row in run.history) / DEVICES for key in ("bytes_up", "bytes_down"))
