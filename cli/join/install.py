@@ -47,6 +47,7 @@ class Installation:
     Attributes:
         service: The service. While an upgrade tries new settings, it `is_staged`.
         table: The resulting settings.
+        has_changes: Whether the command line sets any of them.
 
     Raises:
         ConfigError: The invitation is expired or does not fit this machine, or a setting is invalid.
@@ -92,6 +93,7 @@ class Installation:
             changes=changes,
         )
         self._config = service.validate(self.table)
+        self.has_changes = bool(changes)
         self._is_trial = bool(options.upgrade_from and changes) and self.table != self._settings.current
 
     def _plan_files(self, invitation: Invitation) -> None:

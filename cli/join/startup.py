@@ -75,7 +75,9 @@ def rejoin(options: argparse.Namespace, installations: list[Installation]) -> in
         return _upgrade(options, intact, changes, broken)
     outcomes, changed = start(options, intact, changes)
     for installation in intact:
-        installation.service.delete_staged()
+        # An upgrade checks the old release with a plain `join`, and then still needs the settings that it tries.
+        if installation.has_changes:
+            installation.service.delete_staged()
     return report(options, outcomes | broken, changed=changed)
 
 

@@ -226,7 +226,9 @@ def test_missing_data_and_an_outage_stop_no_upgrade(host: LoneHost) -> None:
 
 def test_an_upgrade_keeps_its_settings_only_if_it_passes(host: LoneHost) -> None:
     program = make_release(host, "set")
-    assert "not switched" in host.shell(f"! {upgrade(program)} --set device.data.label=absent")
+    said = host.shell(f"! {upgrade(program)} --set device.data.label=absent")
+    assert "rolled back" in said
+    assert "absent" in said
     assert (running_release(host), "absent" in host.shell(f"cat {SETTINGS}")) == ("venv", False)
     host.shell(f"{upgrade(program)} --set device.data.encoding=cp850")
     assert (running_release(host), "cp850" in host.shell(f"cat {SETTINGS}")) == ("set", True)

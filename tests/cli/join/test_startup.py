@@ -37,3 +37,13 @@ def test_rollback_deletes_the_tried_settings(installation):
         startup.rejoin(OPTIONS, [installation])
     installation.service.delete_staged.assert_called_once()
     installation.keep_settings.assert_not_called()
+
+
+@pytest.mark.parametrize("has_changes", [False, True])
+def test_tried_settings_survive_the_check_of_the_old_release_until_they_are_saved(
+    installation, monkeypatch, has_changes
+):
+    monkeypatch.setattr(startup, "start", Mock(return_value=({}, False)))
+    installation.has_changes = has_changes
+    startup.rejoin(Namespace(upgrade_from=None), [installation])
+    assert installation.service.delete_staged.called == has_changes
