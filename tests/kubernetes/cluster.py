@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
 from fleetfed_testing.containers import ROOT, TAG, image, remove, run, wait_for
 
 NODE = "fleetfed-node"
@@ -84,9 +85,13 @@ class Cluster:
         return list(json.loads(self.kubectl("default", "get", "pods", "--all-namespaces", "-o=json"))["items"])
 
     def operator(self, *command: str) -> Any:
-        """Run ``fleetfed`` on this machine, and return its answer."""
+        """Run ``fleetfed`` on this machine, and return its answer. A failure shows the pods' logs."""
         config = {"FLEETFED_CONFIG": str(self.directory / "operator.toml")}
-        return json.loads(run(sys.executable, "-m", "fleetfed.cli", *command, "--json", environment=config))
+        try:
+            return json.loads(run(sys.executable, "-m", "fleetfed.cli", *command, "--json", environment=config))
+        except pytest.fail.Exception:
+            print(self._logs())
+            raise
 
     def round(self) -> Any:
         return self.operator("round", "status", "--timeout=90")
