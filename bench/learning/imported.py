@@ -5,10 +5,10 @@ at least 2,064 images of CIFAR-10 as ``x`` and ``y``. Every file is built as use
 Times are CPU times, with those of child processes. The Keras file needs TensorFlow. It and the simulations are
 kept in --runs, so a second call resumes.
 
-For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds. The imports
-train with default settings. The Keras original brings its own optimizer, so it is compared with the restored import
-under Adam at a rate of 0.0001. The next 64 clean images restore batch normalization. The last 1,000 are the test set,
-both drifted and clean.
+For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds. Each file
+trains with default settings. The Keras original brings its own optimizer, so it is also compared with the restored
+import under Adam at a rate of 0.0001, while both learn their statistics. The next 64 clean images restore batch
+normalization. The last 1,000 are the test set, both drifted and clean.
 
 The parts pixels and write-back need no TensorFlow. `bench.learning.deployed` shows what applications gain.
 
@@ -44,7 +44,7 @@ BUILD_LIMIT: Final = 0.1
 STEP_LIMIT: Final = 1.5
 GAP_LIMIT: Final = 1.5
 WRITE_BACK_LIMIT: Final = 2.0
-FIXED_RATE: Final[dict[str, Any]] = {"optimizer": "adam", "learning_rate": 1e-4}
+ADAPTING: Final[dict[str, Any]] = {"optimizer": "adam", "learning_rate": 1e-4, "statistics_rounds": 2}
 CACHE_LIMIT: Final = 1 / 3
 
 
@@ -118,7 +118,7 @@ def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list
     print(f"{'start':<12}{'settings':<12}{'drifted %':>10}{'written back %':>16}{'clean %':>9}", flush=True)
 
     def mean_scores(name: str, settings: dict[str, Any]) -> Any:
-        start, label, scores = as_run(runs / f"{name}.tflite"), "fixed-rate" if settings else "default", []
+        start, label, scores = as_run(runs / f"{name}.tflite"), "adapting" if settings else "default", []
         for seed in seeds:
             checkpoint = runs / f"{name}-{label}-{seed}-{start.sha256[:8]}.checkpoint"
             run = fleetfed.simulate(
@@ -130,8 +130,9 @@ def compare_accuracy(original: Path, clean: Any, y: Any, runs: Path, seeds: list
         print("{:<12}{:<12}{:10.1f}{:16.1f}{:9.1f}".format(name, label, *means), flush=True)
         return means
 
-    imports = [mean_scores("folded", {}), mean_scores("restored", {}), mean_scores("restored", FIXED_RATE)]
-    gap = mean_scores("keras", FIXED_RATE)[0] - imports[-1][0]
+    imports = [mean_scores("folded", {}), mean_scores("restored", {}), mean_scores("restored", ADAPTING)]
+    mean_scores("keras", {})
+    gap = mean_scores("keras", ADAPTING)[0] - imports[-1][0]
     loss = max(trained - written for trained, written, _ in imports)
     print(f"Below the Keras original: {gap:.1f} points. Limit: {GAP_LIMIT}")
     print(f"Lost by writing back: {loss:.1f} points. Limit: {WRITE_BACK_LIMIT}")

@@ -14,7 +14,6 @@ from fleetfed.shared.wire.messages import Training
 _LOSS_FOR_FULL_PACE: Final = 1.0
 _SLOWEST_PACE: Final = 1 / 16
 _DEFAULT_STATISTICS_ROUNDS: Final = 2
-"""A paced classifier gets none, because it learns faster and forgets less with frozen statistics."""
 
 
 def pace_after(loss: float | None) -> float:
@@ -46,7 +45,9 @@ def choose_training(config: RoundConfig, card: ModelCard, *, rounds: int, loss: 
         training = paced.yielding_to(rate=bool(stated.learning_rate or stated.optimizer), epochs=bool(stated.epochs))
     statistics_rounds = config.statistics_rounds
     if statistics_rounds is None:
-        statistics_rounds = 0 if training.pace else _DEFAULT_STATISTICS_ROUNDS
+        # The fleet's statistics replace a trained model's at any learning rate. Only real examples keep the old ones.
+        can_forget = card.counts_as_trained and card.rehearsal is None
+        statistics_rounds = 0 if can_forget else _DEFAULT_STATISTICS_ROUNDS
     is_live = card.always_live or rounds < statistics_rounds
     # A round that learns statistics has no blends.
     return replace(plain if is_live and card.statistics else training, live_statistics=is_live)

@@ -1,6 +1,7 @@
 """The coordinator lets a trained model pace itself, unless the user states how to train."""
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 from fleetfed_testing.deployed import DIGITS_INT8, digits, imported
@@ -11,10 +12,16 @@ from fleetfed.cloud_coordinator.coordinator.training.pace import choose_training
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.sdk.run import Run
 from fleetfed.shared.config import build
-from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.wire.messages import TrainingFor
 
 MODEL = imported(DIGITS_INT8.read_bytes())
+
+
+@cache
+def normalized(**options):
+    built = imported(DIGITS_INT8.read_bytes(), examples=digits(0, 64)[0], **options)
+    assert built.card.statistics
+    return built
 
 
 def training_of(card=MODEL.card, **table):
@@ -55,13 +62,36 @@ def test_a_private_round_and_an_earlier_file_are_not_paced():
         assert (training.min_steps, training.pace, training.learning_rate) == (0, 0, 1e-4)
 
 
-@pytest.mark.parametrize(
-    ("table", "is_live"), [({}, False), ({"statistics_rounds": 1}, True), ({"training": {"learning_rate": 0.01}}, True)]
-)
+@pytest.mark.parametrize(("table", "is_live"), [({}, False), ({"statistics_rounds": 1}, True)])
 def test_a_paced_model_keeps_its_statistics_unless_the_user_states_otherwise(table, is_live):
-    card = replace(MODEL.card, kinds=(TensorKind.MEAN,) * len(MODEL.card.tensors))
-    training = training_of(card, **table)
+    training = training_of(normalized().card, **table)
     assert (training.live_statistics, bool(training.pace)) == (is_live, not is_live)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_live"),
+    [({"follows_recipe": False}, False), ({"blends": None}, False), ({"arrived_trained": False}, True)],
+    ids=["compiled optimizer", "no blends", "untrained"],
+)
+def test_only_an_untrained_model_learns_statistics_without_real_examples(changes, is_live):
+    assert training_of(replace(normalized().card, **changes)).live_statistics == is_live
+
+
+def test_a_model_that_rehearses_real_examples_learns_statistics():
+    assert training_of(normalized(rehearse=True).card).live_statistics
+
+
+def test_a_stated_rate_does_not_cost_a_trained_model_its_old_condition():
+    model, (x, y) = normalized(), digits(1000, 1400)
+    devices = [(0.3 * each + 0.7, labels) for each, labels in (digits(600, 660), digits(660, 720))]
+    start, options = Run(model=model.data, card=model.card), {"seed": 1, "holdout": 0, "workers": 1, "progress": False}
+
+    def old_accuracy(**settings):
+        run = fleetfed.simulate(start, devices, 2, learning_rate=1e-4, **options, **settings)
+        return (run.predict(x).argmax(1) == y).mean()
+
+    assert old_accuracy() > 0.85
+    assert old_accuracy(statistics_rounds=2) < 0.8
 
 
 def test_the_pace_falls_with_the_loss_in_a_few_steps():
