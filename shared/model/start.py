@@ -66,12 +66,14 @@ class Layer(NamedTuple):
         bias: a bias, or another vector that starts at a constant; None if the layer has none.
         is_head: whether it may be an output layer.
         source: where it comes from, which decides the initializers that it may have.
+        has_seen_data: for a batch normalization, whether its mean or its offset has left zero; None for other layers.
     """
 
     kernel: NDArray[Any] | None
     bias: NDArray[Any] | None
     is_head: bool = False
     source: Source = Source.UNKNOWN
+    has_seen_data: bool | None = None
 
     @property
     def is_converted(self) -> bool:
@@ -82,16 +84,17 @@ class Layer(NamedTuple):
 def guess_start(layers: Sequence[Layer]) -> Start:
     """Return how a model starts, by comparing its layers with the initializers of Keras and PyTorch.
 
-    A custom initializer is noticed only if biases start at a constant. If no layer is known to be the head, the whole
-    model must look new.
+    A custom initializer is noticed only if biases start at a constant, or if the model has batch normalization. If no
+    layer is known to be the head, the whole model must look new.
     """
+    is_unused = {layer.has_seen_data for layer in layers} - {None} == {False}
     heads = [layer for layer in layers if layer.is_head]
     heads = list(filter(_can_tell, [layer for layer in heads if layer.bias is not None] or heads))
     layers = list(filter(_can_tell, layers))
     biases = [layer.bias for layer in layers if layer.bias is not None]
     telling = [layer for layer in layers if layer.bias is not None] or layers
     has_new_head = any(map(_is_new, heads)) if heads else bool(layers) and all(map(_is_new, telling))
-    if not (has_new_head or (biases and all(map(_is_constant, biases)))):
+    if not (has_new_head or is_unused or (biases and all(map(_is_constant, biases)))):
         return Start.TRAINED
     # A converter drops the biases that would tell. An orthogonal kernel fits no initializer, so most must differ.
     base = [layer for layer in layers if layer.is_converted and not layer.is_head]
@@ -125,11 +128,16 @@ def layers_of(tensors: Iterable[tuple[str, NDArray[Any]]], widths: Collection[in
         elif role.endswith(_BIAS_ROLES):
             biases.append((layer, role, values))
     layers = []
+    # Training with frozen statistics moves only the offset.
+    at_zero = {layer for layer, role, bias in biases if not (role.endswith("mean") or bias.any())}
     for layer, role, bias in biases:
         source, kernel = kernels.pop(layer, (Source.KERAS, bias))
         # Keras starts every bias at a constant, so only PyTorch's kernel has something to add.
         is_telling = source is not Source.KERAS and len(kernel) == bias.size
-        layers.append(Layer(kernel if is_telling else None, bias, bias.size in widths and not role.endswith("mean")))
+        is_mean = role.endswith("mean")
+        has_seen_data = (bool(bias.any()) or layer not in at_zero) if is_mean else None
+        is_head = bias.size in widths and not is_mean
+        layers.append(Layer(kernel if is_telling else None, bias, is_head, has_seen_data=has_seen_data))
     for source, values in kernels.values():
         kernel = np.moveaxis(values, -1, 0) if source is Source.KERAS else values
         layers.append(Layer(kernel, None, len(kernel) in widths, source))

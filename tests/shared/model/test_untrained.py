@@ -66,6 +66,25 @@ def test_a_pytorch_layer_is_untrained_while_it_fills_its_initial_range(step: flo
     assert is_untrained(file, card) == untrained
 
 
+@pytest.mark.parametrize(
+    ("mean", "offset", "untrained"), [(0.0, 0.0, True), (0.1, 0.0, False), (0.0, 0.1, False), (0.0, None, False)]
+)
+def test_a_custom_initializer_is_untrained_while_its_normalization_has_seen_no_data(mean, offset, untrained):
+    rng = np.random.default_rng(1)
+    tensors = {
+        "norm.running_mean": rng.normal(0, mean, 64),
+        "norm.running_var": np.ones(64),
+        "head.weight": rng.normal(0, (2 / 64) ** 0.5, (10, 64)),
+        "head.bias": rng.uniform(-1 / 8, 1 / 8, 10),
+    }
+    if offset is not None:
+        tensors["norm.bias"] = rng.normal(0, offset, 64)
+    file, card = build_from_tensors(
+        {name: each.astype(np.float32) for name, each in tensors.items()}, name="net", classes=10
+    )
+    assert (is_untrained(file, card), card.counts_as_trained) == (untrained, not untrained)
+
+
 @pytest.mark.parametrize(("first", "last", "untrained"), [(0.0, 0.0, True), (0.1, 0.1, True), (0.1, 0.11, False)])
 def test_a_list_of_unnamed_arrays_is_untrained_while_its_bias_is_constant(
     first: float, last: float, untrained: bool
