@@ -7,7 +7,7 @@ kept in --runs, so a second call resumes.
 
 For the drift, five devices each get 200 images that are blurred and dimmed, and train for five rounds. Each file
 trains with default settings. The Keras original brings its own optimizer, so it is also compared with the restored
-import under Adam at a rate of 0.0001, while both learn their statistics. The next 64 clean images restore batch
+import under Adam at a rate of 0.0001 and with ``statistics_rounds=2``. The next 64 clean images restore batch
 normalization. The last 1,000 are the test set, both drifted and clean.
 
 The parts pixels and write-back need no TensorFlow. `bench.learning.deployed` shows what applications gain.

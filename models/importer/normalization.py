@@ -28,7 +28,7 @@ _MAX_PICTURE_ASPECT_RATIO: Final = 4
 def takes_only_pictures(inputs: Sequence[Input]) -> bool:
     """Return whether restoring the normalization is safe for a model with these inputs.
 
-    The first rounds replace the restored statistics by the fleet's. That adapts a model to other cameras. But sensor
+    Rounds can replace the restored statistics by the fleet's. That adapts a model to other cameras. But sensor
     models often never had the layer, and the statistics of a few machines or wearers make them worse for all others.
     """
     return all(map(_is_picture, inputs))

@@ -45,7 +45,8 @@ def choose_training(config: RoundConfig, card: ModelCard, *, rounds: int, loss: 
         training = paced.yielding_to(rate=bool(stated.learning_rate or stated.optimizer), epochs=bool(stated.epochs))
     statistics_rounds = config.statistics_rounds
     if statistics_rounds is None:
-        # The fleet's statistics replace a trained model's at any learning rate. Only real examples keep the old ones.
+        # The fleet's statistics would replace a trained model's at any learning rate. With real examples, half of each
+        # batch is the original data.
         can_forget = card.counts_as_trained and card.rehearsal is None
         statistics_rounds = 0 if can_forget else _DEFAULT_STATISTICS_ROUNDS
     is_live = card.always_live or rounds < statistics_rounds
